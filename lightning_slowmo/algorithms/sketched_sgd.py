@@ -92,11 +92,6 @@ class SketchedSGD(Algorithm):
 class SparseSGD(GradientExchange):
     """Replaces the gradients of all workers by one sparse gradient, which the inner plain SGD then applies.
 
-    Args:
-        config: the configuration, which has ``momentum`` and ``uncompressed_below``.
-        optimizer: the inner optimizer, SGD without momentum.
-        workers: the process group.
-
     Attributes:
         staged: new values of momentum and residual, committed once the optimizer has stepped. With several optimizers,
             gradients may stem from another optimizer's loss and are then never applied.

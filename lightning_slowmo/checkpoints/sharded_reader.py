@@ -59,10 +59,6 @@ def newest_file(folder: Path, name: str) -> Path:
 class FolderReader(dcp.FileSystemReader):
     """Reads a folder's ``.metadata`` at once, and then any of its entries. It changes no file.
 
-    Args:
-        path: the folder.
-        weights_only: as for ``torch.load``, whose default is True.
-
     Raises:
         pickle.UnpicklingError: if the metadata contains an object that ``weights_only`` forbids.
     """

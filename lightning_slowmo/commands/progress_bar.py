@@ -19,11 +19,6 @@ class RunsProgress(L.Callback):
     """Shows the current run and the time left for all runs on stderr: a bar in a terminal, else one line per run.
 
     Use it as a context manager, and pass it to the Trainer of every run.
-
-    Args:
-        runs: the number of runs.
-        steps: the optimizer steps per run.
-        disable: whether to show nothing.
     """
 
     def __init__(self, runs: int, steps: int, disable: bool = False) -> None:

@@ -42,11 +42,6 @@ def engine_for(algorithm: Algorithm, parameters: list[torch.nn.Parameter], worke
 class Trial:
     """Simulated workers that train with random gradients, and have finished their warm-up.
 
-    Args:
-        algorithm: the configuration.
-        width: the width of the model.
-        device: its device.
-
     Attributes:
         parameters: the number of parameters.
         period: the steps in which each parameter is sent once.

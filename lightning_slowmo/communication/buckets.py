@@ -118,12 +118,7 @@ def is_local(tensor: Tensor) -> bool:
 
 
 def shared_groups(optimizer: Optimizer, excluded: Collection[int] = ()) -> list[list[Tensor]]:
-    """Return an optimizer's parameters by group, except those that stay local.
-
-    Args:
-        optimizer: the inner optimizer.
-        excluded: ``id()`` of further parameters to leave out.
-    """
+    """Return an optimizer's parameters by group, except those that stay local."""
     seen, groups = set(excluded), []  # hashing a tensor takes several times as long as hashing its id
     for group in optimizer.param_groups:
         new = [p for p in group["params"] if id(p) not in seen and not is_local(p)]

@@ -19,11 +19,7 @@ CAUSE_BYTES = 512
 
 
 class RelayedGather:
-    """One all-gather in flight, with the interface of torch's ``Work``. The timeouts of its collectives end it.
-
-    Args:
-        gather: runs the collectives.
-    """
+    """One all-gather in flight, with the interface of torch's ``Work``. The timeouts of its collectives end it."""
 
     def __init__(self, gather: Callable[[], None]) -> None:
         self._gather: Callable[[], None] | None = gather

@@ -75,11 +75,6 @@ def reporting(describe: Callable[[], str]) -> Iterator[None]:
 def roll_call(environment: Any, timeout: timedelta, local_processes: int = 1) -> Iterator[None]:
     """Wait until all processes have started and agree on the job's layout, then run the block that connects them.
 
-    Args:
-        environment: Lightning's cluster environment, with its ranks set.
-        timeout: how long to wait for the other processes.
-        local_processes: the number of processes on this machine.
-
     Raises:
         SyncError: if the port is in use, the processes contradict each other, or some are missing after ``timeout``.
     """
@@ -105,13 +100,7 @@ def _launcher_has_store() -> bool:
 
 
 class RollCall:
-    """Register this process in rank 0's store, which the default process group then shares, and wait for the others.
-
-    Args:
-        environment: Lightning's cluster environment, with its ranks set.
-        timeout: how long to wait for the other processes.
-        local_processes: the number of processes on this machine.
-    """
+    """Register this process in rank 0's store, which the default process group then shares, and wait for the others."""
 
     def __init__(self, environment: Any, timeout: timedelta, local_processes: int = 1) -> None:
         self.address, self.port, self.timeout = environment.main_address, environment.main_port, timeout

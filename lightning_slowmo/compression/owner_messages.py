@@ -23,13 +23,6 @@ ROW_HEADER = torch.bfloat16
 class OwnerMessages:
     """The wire format of any compressor: each message is the payload of its blocks.
 
-    Args:
-        compressor: compressor of all messages.
-        lengths: the number of elements of each block.
-        owners: each block's owner.
-        workers: the number of workers.
-        dtype: dtype of the blocks.
-
     Attributes:
         starts: the first element of each block, followed by the number of all elements.
         blocks: the indices of the blocks of each worker that owns any, by rank.

@@ -44,10 +44,6 @@ class Connection:
 
     Only the worker's first process talks to the server. Every method is a collective of the worker's processes.
 
-    Args:
-        config: the user's configuration.
-        workers: the processes of this worker.
-
     Attributes:
         local_rank: the rank of this process within its worker.
         member: whether this worker has the state of a run, so that the next sync should wait for it.

@@ -21,10 +21,6 @@ MAX_BACKOFF = 300.0
 class Joiner:
     """Downloads the state of a run while the other workers continue to train.
 
-    Args:
-        connection: this worker's connection to the rendezvous server.
-        replica: this worker's state.
-
     Attributes:
         transfer: duration and size of the last download, from which the server estimates this worker's bandwidth.
         backoff: the delay before the next attempt, in seconds.

@@ -174,11 +174,7 @@ def _total_steps(scheduler: LRScheduler) -> float:
 
 
 class Layers:
-    """Transfer frozen layers and parameter groups, which callbacks may have changed before a worker joined.
-
-    Args:
-        replica: the model and its optimizers.
-    """
+    """Transfer frozen layers and parameter groups, which callbacks may have changed before a worker joined."""
 
     def __init__(self, replica: Replica) -> None:
         self.replica = replica

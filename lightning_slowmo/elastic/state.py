@@ -106,13 +106,7 @@ def _frozen(replica: Replica) -> set[int]:
 
 @torch.no_grad()
 def pack(model: LastAverage, objects: Sequence[Any], extra: Mapping[str, Any]) -> State:
-    """Copy what a joining worker needs to continue from the last sync.
-
-    Args:
-        model: this worker's averaged model, and through it the replica.
-        objects: the objects in ``Elastic(state=...)``.
-        extra: further plain data to transfer.
-    """
+    """Copy what a joining worker needs to continue from the last sync."""
     replica, tensors = model.replica, list[Tensor]()
     constant = _frozen(replica).union(map(id, model.latest.values()))
     optimizers = tree_map_only(Tensor, _loadable, [optimizer.state_dict() for optimizer in replica.optimizers])

@@ -60,14 +60,7 @@ def is_due(runtime: Status, sync_all: bool) -> bool:
 
 
 def merge_runtime(replica: Replica, runtime: Runtime, statuses: Sequence[Status], steps: int) -> None:
-    """Give a runtime the same counters on all members, such that it is due.
-
-    Args:
-        replica: this worker's state.
-        runtime: the runtime of one optimizer.
-        statuses: that optimizer's status on each member.
-        steps: the step count of the run.
-    """
+    """Give a runtime the same counters on all members, such that it is due."""
     for level, part in enumerate(runtime.with_bases()):
         steps_since_sync, period, part.epoch = map(max, zip(*(s["counts"][level] for s in statuses), strict=True))
         part.merge_progress(steps, steps_since_sync, period)

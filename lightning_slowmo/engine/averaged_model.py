@@ -40,12 +40,6 @@ FRAMEWORKS = {"lightning", "lightning_fabric", "pytorch_lightning", "lightning_s
 def require_equal(workers: Workers, what: str, settings: Mapping[str, str], advice: str) -> None:
     """Collective: check that all workers have the same settings.
 
-    Args:
-        workers: the workers that train together.
-        what: the subject of the error message.
-        settings: this worker's settings, by name.
-        advice: the fix that the error message suggests.
-
     Raises:
         SyncError: on all workers, if a setting differs.
     """
@@ -72,9 +66,6 @@ def has_users_hook(workers: Workers, owners: Iterable[Any], name: str) -> bool:
 
 class AveragedModel:
     """Swaps the average of the workers into the module, and the local values back in.
-
-    Args:
-        replica: this worker's state.
 
     Attributes:
         local_values: each swapped tensor with its local values; None while the module holds the local values.

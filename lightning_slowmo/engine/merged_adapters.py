@@ -11,9 +11,6 @@ from lightning_slowmo.engine.tensors.frozen import FrozenWeights
 class MergedAdapters:
     """Lets an adapter change only while it is unmerged, so that its layer subtracts what it has added.
 
-    Args:
-        module: the model.
-
     Attributes:
         layers: the layers that are known to merge. They may be merged in training mode too, because Lightning ends a
             validation by setting the flags, without a call of ``train()``.

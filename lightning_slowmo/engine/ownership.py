@@ -45,12 +45,6 @@ class Phase:
 class Ownership:
     """Assigns the parameters to runtimes, and the optimizers' steps with them. Constructing it is a collective.
 
-    Args:
-        module: the model.
-        optimizers: the optimizers that the loop has given.
-        workers: the workers that train together.
-        has_peers: whether other workers exist or may join.
-
     Attributes:
         optimizers: the given optimizers, which checkpoints have.
         runtimes: one for each of them, once they are bound. The list is updated in place.

@@ -63,10 +63,6 @@ class Evidence(NamedTuple):
 class TrainedParameters:
     """Collects the evidence of one worker, and merges it with the others'.
 
-    Args:
-        ownership: the model and its runtimes.
-        workers: the workers that train together.
-
     Attributes:
         release: removes the hooks for good.
     """

@@ -38,11 +38,6 @@ class Codec:
     """Encodes and decodes the vectors of one layout, in the wire format of ``Compressor.compress``.
 
     Implementations may round a message's scales differently. They decode a message to the same bits.
-
-    Args:
-        compressor: the compressor.
-        segments: the lengths of the tensors in a vector.
-        dtype: the dtype of a vector.
     """
 
     def __init__(self, compressor: Compressor, segments: Sequence[int], dtype: torch.dtype) -> None:

@@ -42,13 +42,7 @@ class Pass:
 
 
 class PassTimer:
-    """Measures the passes of one transport.
-
-    Args:
-        transport: the transport.
-        largest_node: the most processes of a worker.
-        split: receives the measurements.
-    """
+    """Measures the passes of one transport."""
 
     def __init__(self, transport: Transport, largest_node: int, split: TimeSplit) -> None:
         self._transport, self._largest_node, self._split = transport, largest_node, split

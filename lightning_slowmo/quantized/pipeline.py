@@ -46,9 +46,6 @@ class Pipeline:
     Each process group is used on one stream, in an order that does not depend on timing. The allocator reuses a freed
     tensor's memory at once on the stream that allocated it. That is safe here: an all-reduce keeps its messages until
     its gather is queued, and the link's stream allocates nothing between a gather and the next bar.
-
-    Args:
-        device: the GPU.
     """
 
     def __init__(self, device: torch.device) -> None:

@@ -17,10 +17,6 @@ from lightning_slowmo.communication.workers import Workers
 class NodeShards:
     """Assigns each parameter to one process of a node, as ZeRO does. A tensor is not cut, and keeps its owner.
 
-    Args:
-        workers: the workers that train together.
-        allowed: whether the algorithm can be sharded.
-
     Attributes:
         node: the collectives within the node.
         owners: each parameter's rank in the node. None without sharding: then every process owns everything.

@@ -76,10 +76,6 @@ class Totals:
 class TimeSplit:
     """Adds up the intervals of a run, and logs where the time goes.
 
-    Args:
-        setting: returns what the cost model needs to know.
-        logs: whether this process logs.
-
     Attributes:
         logs: see above; a loop may turn it off.
         places: the rank and the host of each process that is measured.

@@ -23,13 +23,7 @@ from lightning_slowmo.strategies.fit.sync_log import (
 
 
 class TrainerLog:
-    """Logs the syncs of one call of ``train()``, as this process's worker sees them.
-
-    Args:
-        source: the engine, or the hooks of ``"quantized"``.
-        model: the Trainer's model.
-        state: the Trainer's state.
-    """
+    """Logs the syncs of one call of ``train()``, as this process's worker sees them."""
 
     def __init__(self, source: Engine | HookedSteps, model: Module, state: Any) -> None:
         self._source, self._model, self._state = source, model, state

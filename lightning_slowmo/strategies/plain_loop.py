@@ -117,15 +117,7 @@ class LocalSteps:
         workers: Workers | ElasticMembership,
         **options: Any,
     ) -> None:
-        """Collective: broadcast worker 0's models, and register the hooks.
-
-        Args:
-            models: the models, which may be wrapped in DDP.
-            optimizers: the optimizers of their parameters.
-            algorithm: a configuration, or the name of a preset.
-            workers: the workers that train together.
-            options: options of :class:`~lightning_slowmo.Engine`.
-        """
+        """Collective: broadcast worker 0's models, and register the hooks."""
         for optimizer in optimizers:
             if hooks_of(optimizer) is None:
                 raise TypeError(

@@ -158,10 +158,6 @@ class Message:
     A message has one section for the quantized shards of each dtype, and one for the bytes of all other shards. The
     methods take one rank's vector, or a matrix with a row for each of several ranks.
 
-    Args:
-        compressor: the quantizer.
-        generator: source of the compressor's randomness.
-
     Attributes:
         shards: length of each shard, and whether it is quantized. As in the paper, norms and biases are not.
     """

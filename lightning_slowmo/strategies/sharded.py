@@ -73,13 +73,7 @@ def _supports_shards(algorithm: Algorithm) -> bool:
 
 
 class ShardedEngine(Engine):
-    """An engine for one process's shards, which also saves the state of QSDP's noise.
-
-    Args:
-        setting: as for :class:`Engine`.
-        qsdp: the quantization of FSDP2's collectives inside a worker.
-        options: as for :class:`Engine`.
-    """
+    """An engine for one process's shards, which also saves the state of QSDP's noise."""
 
     def __init__(self, *setting: Any, qsdp: QSDP | None = None, **options: Any) -> None:
         super().__init__(*setting, **options)

@@ -41,13 +41,7 @@ if TYPE_CHECKING:
 
 
 class BlockMean(FragmentMean["LeanLoop"]):
-    """Lean's all-reduce: embedding tables are divided among the owners by rows, and all other tensors by blocks.
-
-    Args:
-        compressor: compressor of all messages.
-        match_row_norms: as for :class:`~lightning_slowmo.Lean`.
-        kernels: the implementation of the arithmetic.
-    """
+    """Lean's all-reduce: embedding tables are divided among the owners by rows, and all other tensors by blocks."""
 
     yields_mean = False
 

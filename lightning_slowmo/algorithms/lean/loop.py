@@ -60,11 +60,6 @@ def _is_half_precision(p: Tensor) -> bool:
 class LeanLoop(OuterLoop):
     """The runtime of Lean.
 
-    Args:
-        config: the configuration.
-        optimizer: the inner optimizer.
-        workers: the workers that train together.
-
     Attributes:
         last_rate: the largest learning rate of the last step.
         rising_until: the step at which the learning rate will not have risen for a period.

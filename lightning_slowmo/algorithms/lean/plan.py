@@ -51,12 +51,6 @@ class BucketPlan:
 
     A bucket of an embedding table has one block per worker, and these have equally many rows.
 
-    Args:
-        loop: the outer loop.
-        bucket: the bucket.
-        owners: the owners of all blocks.
-        compressor: compressor of all messages.
-
     Attributes:
         is_table: whether the bucket is of an embedding table.
         wire: the format of the messages for all owners.

@@ -56,14 +56,7 @@ _HANGING_HOOK = f"if it has hung, rerun with {OVERLAP_SWITCH}=0, and keep that f
 
 
 class Fits:
-    """Runs the fits of a job, or of a team, whose workers are connected.
-
-    Args:
-        monitor: the monitor.
-        job: the job or team.
-        workers: its workers.
-        processes_per_worker: as in the strategy.
-    """
+    """Runs the fits of a job, or of a team, whose workers are connected."""
 
     def __init__(
         self, monitor: Monitor, job: Job, workers: Workers, processes_per_worker: int | Literal["all"]

@@ -77,9 +77,6 @@ class Agreement:
 class Membership(ABC):
     """Decides when this worker syncs and with whom, and runs the agree and commit phases of a sync.
 
-    Args:
-        workers: the collectives that are available between syncs.
-
     Attributes:
         requests: the :data:`REQUESTS` that this worker has made or received.
         agreed_requests: the requests that every rank has received, and on which it can therefore act.
@@ -107,10 +104,6 @@ class Membership(ABC):
     @abstractmethod
     def attach(self, replica: Replica, weight: float) -> AveragedModel:
         """Collective: take charge of a replica, and return the model that validation and checkpoints are to see.
-
-        Args:
-            replica: this worker's state.
-            weight: this worker's weight in averages.
 
         Raises:
             ValueError: if the replica's algorithm is not supported.

@@ -30,9 +30,6 @@ class DriftMonitor:
     The reported drift is relative to the parameters, which diverge with it, so this uses the absolute distance. That is
     divided by the largest product of learning rate and period so far, because a warm-up also lets it grow.
 
-    Args:
-        sample: the sample of that optimizer's parameters.
-
     Attributes:
         warned: whether it has warned.
     """

@@ -20,11 +20,7 @@ MANY_RESTARTS = 4
 
 
 class Guard:
-    """Compares the norms of tensors across workers.
-
-    Args:
-        replica: this worker's state.
-    """
+    """Compares the norms of tensors across workers."""
 
     def __init__(self, replica: Replica) -> None:
         self.replica, self._reported = replica, set[Tensor]()
@@ -35,10 +31,6 @@ class Guard:
 
         Weights that the algorithm takes to be equal are averaged. Those whose global parameters differ restart from
         their average at the next sync.
-
-        Args:
-            workers: the workers to compare with.
-            runtimes: the runtimes whose replicated state is expected to be equal.
         """
         if workers.size == 1:
             return

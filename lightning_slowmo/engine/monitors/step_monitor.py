@@ -60,11 +60,7 @@ class Pause:
 
 
 class StepMonitor:
-    """Watches the parameters of each optimizer of one worker.
-
-    Args:
-        replica: this worker's state.
-    """
+    """Watches the parameters of each optimizer of one worker."""
 
     def __init__(self, replica: Replica) -> None:
         self._replica, self._pauses = replica, [Pause() for _ in replica.runtimes]

@@ -27,10 +27,6 @@ class Reading(NamedTuple):
 class SyncTimer:
     """Measures one process from its first step on. Simulated workers have no time of their own.
 
-    Args:
-        replica: this worker's state.
-        workers: the workers that train together.
-
     Attributes:
         split: the result.
     """

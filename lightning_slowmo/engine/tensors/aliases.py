@@ -84,10 +84,6 @@ def _only_averages(runtime: Runtime) -> bool:
 class Aliases:
     """Finds the tensors that share memory with a trained parameter, and keeps them out of the syncs.
 
-    Args:
-        module: the model.
-        runtimes: the algorithm's runtime for each optimizer.
-
     Attributes:
         bases: for each alias, the parameter that is synced in its place.
 

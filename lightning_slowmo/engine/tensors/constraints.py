@@ -21,10 +21,6 @@ class Constraints:
       computes: their differences would be NaN. This applies to the parameters that have such elements at the start.
     * A parameter with a ``manifold`` attribute, as in geoopt, is projected back with ``manifold.projx``.
     * PEFT's AdaLoRA prunes by importance scores, which are local here; all workers take worker 0's rank pattern.
-
-    Args:
-        module: the model.
-        runtimes: the algorithm's runtime for each optimizer.
     """
 
     def __init__(self, module: Module, runtimes: Sequence[Runtime]) -> None:
@@ -50,12 +46,7 @@ class Constraints:
 
     @torch.no_grad()
     def restore(self, hidden: dict[Tensor, Tensor], copies: Iterable[tuple[Tensor, Tensor]] = ()) -> None:
-        """Put the infinite elements back, and project parameters onto their manifolds.
-
-        Args:
-            hidden: the result of :meth:`hide_infinite`.
-            copies: parameters, each with a copy that was made in between.
-        """
+        """Put the infinite elements back, and project parameters onto their manifolds."""
         if hidden:
             for p, target in (*zip(hidden, hidden, strict=True), *copies):
                 if p in hidden:

@@ -40,9 +40,6 @@ class WeightOverwriteDetector:
 
     A step costs two concatenations. The samples stay on the device, and only :meth:`evaluate` waits for a GPU.
 
-    Args:
-        module: the model, which is not modified.
-
     Attributes:
         overwritten: the parameters that are known to be overwritten.
         reverted: the parameters among them of which an edit has undone an outer step. Once there is one, the engine

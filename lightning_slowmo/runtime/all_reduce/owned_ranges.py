@@ -29,9 +29,6 @@ class OwnedRanges:
     A parameter's slow state has one tensor per range, so that it survives changes of buckets and owners. :meth:`pack`
     makes these tensors views of one vector, which later syncs find without visiting the ranges.
 
-    Args:
-        ownerships: the ranges of each parameter.
-
     Attributes:
         lengths: the number of elements of each range.
     """

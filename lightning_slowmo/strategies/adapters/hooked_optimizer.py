@@ -20,12 +20,6 @@ from lightning_slowmo.strategies.adapters.optimizer_steps import (
 class HookedOptimizer:
     """An optimizer with hooks on its steps, and on those of the optimizers inside it, until :meth:`remove`.
 
-    Args:
-        optimizer: the optimizer.
-        exchanges_gradients: as for :class:`ScaledSteps`.
-        before: the hook before a step, which takes this object first.
-        after: the hook after a step, likewise.
-
     Attributes:
         registries: ``id()`` of the registries that have the hooks.
     """

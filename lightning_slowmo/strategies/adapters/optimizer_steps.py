@@ -98,9 +98,6 @@ class StepInParts:
 
     Any other optimizer's step both begins and ends one. If a part steps again before all others have, those are no
     longer waited for.
-
-    Args:
-        optimizer: the optimizer that is synced.
     """
 
     def __init__(self, optimizer: Optimizer) -> None:

@@ -47,13 +47,7 @@ if TYPE_CHECKING:
 
 
 class Skipping:
-    """Lets the ranks meet during one fit, if the module has manual optimization or its own ``optimizer_step``.
-
-    Args:
-        strategy: the strategy, whose engines exist.
-        trainer: its Trainer.
-        patches: collects the replacements of Lightning's hooks.
-    """
+    """Lets the ranks meet during one fit, if the module has manual optimization or its own ``optimizer_step``."""
 
     def __init__(self, strategy: EngineStrategy, trainer: Trainer, patches: Patches) -> None:
         self._strategy, self._trainer, self._patches = strategy, trainer, patches

@@ -27,10 +27,6 @@ class StepLimit:
     A rank that has taken them all may still have to run a batch, because a rank that lags behind waits for it in a
     collective of that batch. All hooks then run as usual, but the optimizers and schedulers do not step.
 
-    Args:
-        trainer: the Trainer of one fit.
-        patches: collects the replacements of the ``step`` methods.
-
     Attributes:
         uncounted: the steps that this rank has taken, minus its ``global_step``.
     """

@@ -17,10 +17,6 @@ class StepSaver:
     Lightning saves only when ``global_step`` is a multiple of the period after a batch. With several steps per batch,
     a rank that has skipped one may pass over all further multiples.
 
-    Args:
-        callback: the ModelCheckpoint.
-        trainer: its Trainer.
-
     Attributes:
         hook: runs the callback's ``on_train_batch_end`` with the arguments of the latest batch, if that has ended.
         served: the ``global_step`` at which all ranks have last run that hook, or a deferred save, together.

@@ -35,11 +35,6 @@ def steps_left(trainer: Any, batch_idx: int) -> float:
 class Stopping:
     """Turns ``trainer.should_stop``, SIGTERM and SLURM's signal into requests to the engine, during one fit.
 
-    Args:
-        strategy: the strategy, whose engines exist.
-        trainer: its Trainer.
-        patches: collects the replacements of Lightning's handlers.
-
     Attributes:
         interruptible: whether SLURM's signal may save at once, as during a validation.
         requeue: Lightning's handler of that signal.

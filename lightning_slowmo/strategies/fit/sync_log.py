@@ -25,10 +25,6 @@ NOT_SUMMED = "sync/count", "sync/drift", "sync/drift_cosine", "sync/link_rate"
 class SyncLog:
     """Logs the syncs of one fit, as the first worker in this process sees them.
 
-    Args:
-        strategy: the strategy, whose engines exist.
-        trainer: its Trainer.
-
     Attributes:
         blocking_steps: the steps since the last sync that ran a blocking collective.
     """
