@@ -107,9 +107,7 @@ FOREIGN_ARGUMENTS = {
         "cuda_aware": "MPI is not used, so give the strategy process_group_backend='nccl' or 'gloo'",
         "exp_avg_mask": "remove it, as APMSqueeze masks elements without gradients by itself",
     },
-    "DeepSpeed's ZeRO++": {
-        "zeropp_loco_param": "the closest is QuantizedModelParallelStrategy(error_feedback=True)",
-    },
+    "DeepSpeed's ZeRO++": {"zeropp_loco_param": "the closest is QuantizedModelParallelStrategy(error_feedback=True)"},
 }
 """The arguments of other libraries, each with what to do instead; the braces stand for its value."""
 

@@ -14,10 +14,11 @@ import lightning_slowmo
 
 
 def nodes_that_run(tree):
-    """Yield the nodes of a syntax tree, except those under ``if TYPE_CHECKING``."""
+    """Yield the nodes of a syntax tree, except lazy imports and those under ``if TYPE_CHECKING``."""
     yield tree
     for node in ast.iter_child_nodes(tree):
-        if not (isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING"):
+        is_for_types = isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING"
+        if not (is_for_types or getattr(node, "is_lazy", False)):
             yield from nodes_that_run(node)
 
 

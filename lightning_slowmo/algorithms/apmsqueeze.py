@@ -21,10 +21,7 @@ from lightning_utilities.core.rank_zero import rank_zero_info, rank_zero_warn
 from torch import Tensor
 from torch.optim import Adam, Optimizer
 
-from lightning_slowmo.algorithms.all_reduce import (
-    GradientExchange,
-    average_gradients,
-)
+from lightning_slowmo.algorithms.all_reduce import GradientExchange, average_gradients
 from lightning_slowmo.checks import check_integer, check_number
 from lightning_slowmo.communication.buckets import Bucket, buckets, by_group, local_tensor, wait_for
 from lightning_slowmo.communication.workers import Workers

@@ -23,10 +23,7 @@ import torch
 from torch import Tensor
 from torch.optim import SGD, Optimizer
 
-from lightning_slowmo.algorithms.all_reduce import (
-    GradientExchange,
-    average_gradients,
-)
+from lightning_slowmo.algorithms.all_reduce import GradientExchange, average_gradients
 from lightning_slowmo.checks import check, check_fraction, check_integer, check_number
 from lightning_slowmo.communication.buckets import Bucket, copy_each, wait_for
 from lightning_slowmo.communication.workers import Workers

@@ -4,9 +4,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from threading import current_thread
 
-from lightning_slowmo.communication.transfer import (
-    BackgroundThread,
-)
+from lightning_slowmo.communication.transfer import BackgroundThread
 
 
 def all_reduce_bytes(nbytes: int, workers: int) -> int:

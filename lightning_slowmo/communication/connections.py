@@ -16,15 +16,9 @@ import torch.distributed as dist
 from torch import Tensor
 
 from lightning_slowmo.communication.byte_counts import ByteCounts
-from lightning_slowmo.communication.process_groups import (
-    TIMEOUT,
-    SyncError,
-)
+from lightning_slowmo.communication.process_groups import TIMEOUT, SyncError
 from lightning_slowmo.communication.relay import Relay
-from lightning_slowmo.communication.transfer import (
-    BackgroundThread,
-    on_background_thread,
-)
+from lightning_slowmo.communication.transfer import BackgroundThread, on_background_thread
 from lightning_slowmo.communication.user_collectives import own_groups
 from lightning_slowmo.communication.waits import WaitMonitor, waiting_for
 from lightning_slowmo.communication.watchdog import Watchdog, abort_groups, nccl_groups

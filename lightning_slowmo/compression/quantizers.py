@@ -10,11 +10,7 @@ from torch import Tensor
 from lightning_slowmo.checks import check, check_choice, check_range
 from lightning_slowmo.communication.buckets import on_device
 from lightning_slowmo.compression.base import Compressor, Layout, compute_dtype
-from lightning_slowmo.compression.packing import (
-    pack,
-    packed_bytes,
-    unpack,
-)
+from lightning_slowmo.compression.packing import pack, packed_bytes, unpack
 from lightning_slowmo.compression.segments import from_rows, row_counts, row_lengths, sqrt_row_lengths, to_rows
 
 WIDTHS = (1.596, 1.224, 0.6508, 0.3534, 0.1932, 0.1055, 0.0573, 0.0309)

@@ -12,11 +12,7 @@ from torch import Tensor
 
 from lightning_slowmo.checks import check, check_range
 from lightning_slowmo.compression.base import Compressor, Identity, Layout
-from lightning_slowmo.compression.packing import (
-    decode_indices,
-    encode_indices,
-    index_bytes,
-)
+from lightning_slowmo.compression.packing import decode_indices, encode_indices, index_bytes
 from lightning_slowmo.compression.quantizers import Bins, Sign
 from lightning_slowmo.compression.segments import to_rows
 

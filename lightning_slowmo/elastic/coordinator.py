@@ -22,9 +22,7 @@ from math import inf
 from secrets import token_hex
 from typing import Any
 
-from lightning_slowmo.elastic.client import (
-    address_order,
-)
+from lightning_slowmo.elastic.client import address_order
 from lightning_slowmo.elastic.messages import write
 
 _SHORTEST_GRACE = 0.001

@@ -11,14 +11,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from lightning_slowmo.communication.buckets import (
-    Bucket,
-    bucket_numel,
-    copy_each,
-    local_tensor,
-    precise,
-    rows_of,
-)
+from lightning_slowmo.communication.buckets import Bucket, bucket_numel, copy_each, local_tensor, precise, rows_of
 from lightning_slowmo.communication.layout import WHOLE, Slices, consecutive, local_numel
 from lightning_slowmo.runtime.base import Runtime, learning_rates
 

@@ -1,14 +1,12 @@
 """The two parts of every algorithm: a configuration that the user writes, and a runtime bound to one optimizer."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections import defaultdict
 from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
 from functools import partial
 from inspect import signature
 from math import inf
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -31,10 +29,8 @@ from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.costs.model import EXCHANGES
 from lightning_slowmo.runtime.optimizer_probes import proportional
 from lightning_slowmo.runtime.schedules import Schedule, as_schedule
-
-if TYPE_CHECKING:
-    from lightning_slowmo.kernels.plain import Kernels
-    from lightning_slowmo.runtime.all_reduce.owned_ranges import OwnedRanges
+lazy from lightning_slowmo.kernels.plain import Kernels
+lazy from lightning_slowmo.runtime.all_reduce.owned_ranges import OwnedRanges
 
 CHECKPOINT_KEYS = {
     "steps_since_sync": "pending",

@@ -11,14 +11,8 @@ from torch.nn import Module
 from torch.nn.parallel import DistributedDataParallel
 
 from lightning_slowmo.algorithms.quantized import Quantized
-from lightning_slowmo.quantized.ddp_hook import (
-    QuantizedHook,
-    quantized_all_reduce,
-)
-from lightning_slowmo.quantized.fsdp_hook import (
-    QuantizedFSDPHook,
-    hooks_of,
-)
+from lightning_slowmo.quantized.ddp_hook import QuantizedHook, quantized_all_reduce
+from lightning_slowmo.quantized.fsdp_hook import QuantizedFSDPHook, hooks_of
 from lightning_slowmo.runtime.settings import as_preset, overridden
 from lightning_slowmo.strategies.adapters.ddp_wrappers import wrappers_in
 from lightning_slowmo.strategies.adapters.equal_weights import equalize_parameters

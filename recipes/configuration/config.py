@@ -1,7 +1,5 @@
 """Validates a configuration against the signatures of its ``_target_``s, before anything is built or started."""
 
-from __future__ import annotations
-
 import difflib
 import inspect
 import os

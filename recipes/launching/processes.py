@@ -4,8 +4,6 @@ torch's elastic agent starts and monitors the processes, as in torchrun. Lightni
 command line in its children, which for a sweep is the whole sweep.
 """
 
-from __future__ import annotations
-
 import logging
 import multiprocessing
 import os

@@ -1,7 +1,5 @@
 """Names the rows of a table and the lines of a plot by the settings that distinguish them."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple

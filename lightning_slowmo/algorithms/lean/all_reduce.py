@@ -9,11 +9,8 @@ Blocks and embedding tables share one reduce-scatter and one all-gather. A fragm
 several, so that one is on the link while the next is encoded.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Iterator, Mapping
 from functools import cache
-from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor
@@ -35,9 +32,7 @@ from lightning_slowmo.runtime.all_reduce.residuals import global_parameters, sec
 from lightning_slowmo.runtime.offload import at_rest, scratch, write_back
 from lightning_slowmo.runtime.pending_sync import InFlight
 from lightning_slowmo.runtime.vector_pool import Kind, VectorPool, Workspace
-
-if TYPE_CHECKING:
-    from lightning_slowmo.algorithms.lean.loop import LeanLoop
+lazy from lightning_slowmo.algorithms.lean.loop import LeanLoop
 
 
 class BlockMean(FragmentMean["LeanLoop"]):

@@ -1,7 +1,5 @@
 """The runtime of ``Lean(sync_every="auto")``, which measures the steps and the link."""
 
-from __future__ import annotations
-
 import time
 import warnings
 from collections import deque
@@ -9,7 +7,6 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import cache, cached_property
-from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor
@@ -22,9 +19,7 @@ from lightning_slowmo.communication.transfer import Transfer
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.costs import period_tuner
 from lightning_slowmo.costs.period_tuner import SHORTEST, WINDOW, Timing
-
-if TYPE_CHECKING:
-    from lightning_slowmo.algorithms.lean.config import Lean
+lazy from lightning_slowmo.algorithms.lean.config import Lean
 
 
 class AutoLeanLoop(LeanLoop):

@@ -8,13 +8,11 @@ outer steps fall on syncs, and no other step waits. An outer step between two sy
 strategies defer it to the next batch and wait for the optimizer's kernels, after which a hook may edit the weights.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import cached_property
 from itertools import chain
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -42,9 +40,7 @@ from lightning_slowmo.runtime.optimizer_probes import has_sgd_momentum, proporti
 from lightning_slowmo.runtime.outer_loop import OuterLoop
 from lightning_slowmo.runtime.packed_state import editing
 from lightning_slowmo.runtime.pending_sync import PendingSync
-
-if TYPE_CHECKING:
-    from lightning_slowmo.algorithms.lean.config import Lean
+lazy from lightning_slowmo.algorithms.lean.config import Lean
 
 FEWEST_BUCKETS, SMALLEST_BUCKET = 8, 3 * 2**22
 """A model's blocks fill this many buckets, unless they would be smaller: an owner's temporaries take three buckets."""

@@ -5,11 +5,9 @@ and tensors, and not with the blocks. The exceptions are compressors other than 
 sizes have no large common divisor, as with a bias of odd length: it is copied block by block.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import accumulate, groupby, pairwise
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 from torch import Tensor
@@ -25,9 +23,7 @@ from lightning_slowmo.kernels.owned_blocks import OwnedBlocks
 from lightning_slowmo.runtime.all_reduce.owned_ranges import OwnedRanges, Ownership
 from lightning_slowmo.runtime.all_reduce.residuals import ERRORS, first_residual
 from lightning_slowmo.runtime.base import Runtime
-
-if TYPE_CHECKING:
-    from lightning_slowmo.algorithms.lean.loop import LeanLoop
+lazy from lightning_slowmo.algorithms.lean.loop import LeanLoop
 
 Owners = dict[Tensor, dict[int, int]]
 """For each parameter, the workers that reduce its blocks, by their first row."""

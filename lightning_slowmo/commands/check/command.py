@@ -17,10 +17,7 @@ from lightning_slowmo.commands.check.fits import check_fits
 from lightning_slowmo.commands.check.job import Job, find_job, launcher, named_node, start_processes
 from lightning_slowmo.commands.check.kernels import check_kernels
 from lightning_slowmo.commands.check.monitor import Monitor
-from lightning_slowmo.commands.check.options import (
-    UNCONFIRMED,
-    make_parser,
-)
+from lightning_slowmo.commands.check.options import UNCONFIRMED, make_parser
 from lightning_slowmo.commands.check.ranks import check_ranks
 from lightning_slowmo.commands.check.shortened import HOOK, TILED_HOOK
 from lightning_slowmo.commands.check.syncs import check_syncs

@@ -1,11 +1,9 @@
 """The interface between an outer loop and its all-reduce, and the exact all-reduce."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
 from functools import cache
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from torch import Tensor
 
@@ -15,9 +13,7 @@ from lightning_slowmo.communication.layout import Slices
 from lightning_slowmo.runtime.all_reduce.residuals import ERRORS
 from lightning_slowmo.runtime.offload import at_rest
 from lightning_slowmo.runtime.pending_sync import InFlight
-
-if TYPE_CHECKING:
-    from lightning_slowmo.runtime.outer_loop import OuterLoop
+lazy from lightning_slowmo.runtime.outer_loop import OuterLoop
 
 Average = Callable[["OuterLoop", Bucket, Tensor], Callable[[], Tensor]]
 """Launches the all-reduce of a bucket, given its local values, and returns a function that waits for the average."""

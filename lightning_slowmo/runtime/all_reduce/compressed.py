@@ -1,11 +1,9 @@
 """Compressed all-reduce, as a reduce-scatter and an all-gather or along a ring. All workers get identical results."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
 
 import torch
 from torch import Tensor
@@ -18,9 +16,7 @@ from lightning_slowmo.runtime.all_reduce.base import BucketMean
 from lightning_slowmo.runtime.all_reduce.chunks import BatchedChunks, Chunks
 from lightning_slowmo.runtime.all_reduce.residuals import global_parameters, residuals
 from lightning_slowmo.runtime.offload import at_rest, scratch, write_back
-
-if TYPE_CHECKING:
-    from lightning_slowmo.runtime.base import Runtime
+lazy from lightning_slowmo.runtime.base import Runtime
 
 Message = Literal["difference", "model"]
 """What is compressed: the difference from the global parameters, or the parameters themselves."""

@@ -1,9 +1,6 @@
 """The all-reduce of an outer loop's whole model, for validation and checkpoints between two syncs, and for the end."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 from lightning_slowmo.communication.buckets import Bucket, as_one_group, buckets, pipeline
 from lightning_slowmo.communication.layout import WHOLE, Slices
@@ -12,9 +9,7 @@ from lightning_slowmo.compression.quantizers import Unclipped
 from lightning_slowmo.runtime.all_reduce.base import EXACT, BucketMean
 from lightning_slowmo.runtime.all_reduce.compressed import CompressedMean
 from lightning_slowmo.runtime.offload import at_rest
-
-if TYPE_CHECKING:
-    from lightning_slowmo.runtime.outer_loop import OuterLoop
+lazy from lightning_slowmo.runtime.outer_loop import OuterLoop
 
 EVAL_AVERAGE = CompressedMean(Uniform(), error_feedback=False)
 """The quantized all-reduce that is used if the algorithm itself compresses."""

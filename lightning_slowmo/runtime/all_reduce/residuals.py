@@ -1,18 +1,12 @@
 """The slow state of a compressed all-reduce: the global parameters, and the error-feedback residuals."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from torch import Tensor
 
 from lightning_slowmo.communication.buckets import Bucket
 from lightning_slowmo.communication.layout import WHOLE
 from lightning_slowmo.runtime.all_reduce.owned_ranges import OwnedRanges, Ownership
-
-if TYPE_CHECKING:
-    from lightning_slowmo.runtime.all_reduce.chunks import Chunks
-    from lightning_slowmo.runtime.base import Runtime
+lazy from lightning_slowmo.runtime.all_reduce.chunks import Chunks
+lazy from lightning_slowmo.runtime.base import Runtime
 
 ERRORS = "error", "error of means"
 """State keys of a parameter's error-feedback residuals. That of the reduce-scatter has the parameter's shape. That of

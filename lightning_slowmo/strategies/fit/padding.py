@@ -7,13 +7,11 @@ Patches the fit loop's ``setup_data``, its numbers of batches, the loader of its
 checkpoints, and the epoch loop's ``run``, during a fit.
 """
 
-from __future__ import annotations
-
 import math
 import warnings
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch.distributed as dist
 from lightning.fabric.utilities.data import sized_len
@@ -27,9 +25,7 @@ from lightning_slowmo.engine.tensors.master_copies import has_plain_values
 from lightning_slowmo.strategies.fit.padded_loader import PaddedLoader, may_end_early, no_batches
 from lightning_slowmo.strategies.lightning.lightning_patches import Patches
 from lightning_slowmo.strategies.lightning.typed_bases import Trainer
-
-if TYPE_CHECKING:
-    from lightning_slowmo.strategies.base import EngineStrategy
+lazy from lightning_slowmo.strategies.base import EngineStrategy
 
 BY_RANK = "combined_loader_by_rank"
 """The key in the fit loop's state of whether each rank's loader has ended, and of its state. Lightning has rank 0's."""

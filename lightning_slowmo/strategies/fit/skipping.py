@@ -14,13 +14,11 @@ Patches the module's ``optimizer_step``, the epoch loop's ``on_advance_end``, an
 a fit in which steps can be skipped.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
-from typing import TYPE_CHECKING, Any, override
+from typing import Any, override
 
 import torch
 from torch.optim.lr_scheduler import ReduceLROnPlateau
@@ -41,9 +39,7 @@ from lightning_slowmo.strategies.lightning.lightning_patches import (
     untoggled,
 )
 from lightning_slowmo.strategies.lightning.typed_bases import Trainer
-
-if TYPE_CHECKING:
-    from lightning_slowmo.strategies.base import EngineStrategy
+lazy from lightning_slowmo.strategies.base import EngineStrategy
 
 
 class Skipping:

@@ -4,21 +4,17 @@ Patches the loops' ``on_advance_end``, the handlers of SIGTERM and of SLURM's si
 during a fit, so that no batch needs a collective for that.
 """
 
-from __future__ import annotations
-
 import math
 import signal
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, Literal
+from typing import Any, Literal
 
 from lightning_slowmo.engine.engine import Engine
 from lightning_slowmo.runtime.base import Runtime
 from lightning_slowmo.strategies.lightning.lightning_patches import Patches, at_end_of_previous_batch
 from lightning_slowmo.strategies.lightning.typed_bases import Trainer
-
-if TYPE_CHECKING:
-    from lightning_slowmo.strategies.base import EngineStrategy
+lazy from lightning_slowmo.strategies.base import EngineStrategy
 
 
 def steps_left(trainer: Any, batch_idx: int) -> float:

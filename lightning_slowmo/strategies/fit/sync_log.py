@@ -1,10 +1,7 @@
 """What a fit tells the user about its syncs: metrics, a closing line, and warnings about the set-up."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 from lightning_utilities.core.rank_zero import rank_zero_warn
 from torch.nn import Module
@@ -14,9 +11,7 @@ from lightning_slowmo.engine.engine import Engine, SyncReport
 from lightning_slowmo.runtime.base import Runtime
 from lightning_slowmo.runtime.schedules import shortest
 from lightning_slowmo.strategies.lightning.typed_bases import Trainer
-
-if TYPE_CHECKING:
-    from lightning_slowmo.strategies.base import EngineStrategy
+lazy from lightning_slowmo.strategies.base import EngineStrategy
 
 NOT_SUMMED = "sync/count", "sync/drift", "sync/drift_cosine", "sync/link_rate"
 """The metrics whose latest value is logged."""

@@ -1,7 +1,5 @@
 """Lightning's barriers and small broadcasts, in round trips that do not grow with the number of processes."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any, override
 
 import torch

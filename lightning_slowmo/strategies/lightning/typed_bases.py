@@ -3,8 +3,6 @@
 A mixin serves both ``lightning`` and ``pytorch_lightning``, so at run time it has no such base: its subclass adds one.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, override
 
 import lightning.pytorch
