@@ -20,11 +20,6 @@ def omit_duplicates(state: Any, workers: Workers, gather: Callable[[Any], list[A
     """Collective: return a process's state without the tensors that the first process of its node has as well.
 
     Checksums decide, because buffers, sharded residuals and tensors that DDP ignores differ within a node.
-
-    Args:
-        state: the content of this process's file.
-        workers: the workers that train together.
-        gather: gathers an object from each process.
     """
     own = identities(leaves_by_path(state))
     first = gather(workers.rank).index(workers.rank)

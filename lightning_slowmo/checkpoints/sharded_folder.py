@@ -13,7 +13,7 @@ rename a folder's metadata.
 import shutil
 import warnings
 from collections.abc import Callable, Container, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -24,6 +24,7 @@ from fsspec.core import split_protocol, url_to_fs
 from torch import Tensor
 from torch.distributed.checkpoint.filesystem import FileSystem
 
+from lightning_slowmo.attributes import temporarily
 from lightning_slowmo.checkpoints import mounts
 from lightning_slowmo.checkpoints.checkpoint_io import after_pending_writes
 from lightning_slowmo.checkpoints.sharded_reader import COMMITTED, FolderReader
@@ -117,15 +118,9 @@ def staged(path: Path) -> Iterator[Path]:
             _commit(staging[0], path)
 
 
-@contextmanager
-def _moving_metadata() -> Iterator[None]:
+def _moving_metadata() -> AbstractContextManager[None]:
     """Let torch put a folder's metadata into place also on a mount that cannot rename."""
-    original = FileSystem.rename
-    FileSystem.rename = lambda _, path, new_path: mounts.move(Path(path), Path(new_path))  # type: ignore[method-assign, assignment]
-    try:
-        yield
-    finally:
-        FileSystem.rename = original  # type: ignore[method-assign]
+    return temporarily(FileSystem, rename=lambda _, path, new_path: mounts.move(Path(path), Path(new_path)))
 
 
 @contextmanager

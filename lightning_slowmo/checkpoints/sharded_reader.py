@@ -7,8 +7,7 @@ Trainer's restoring of a module, since it passes no ``weights_only`` to a strate
 """
 
 import pickle
-from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 from dataclasses import is_dataclass
 from enum import EnumMeta
 from functools import partial
@@ -20,6 +19,8 @@ import torch
 import torch.distributed.checkpoint as dcp
 from torch.distributed.checkpoint import filesystem, load, metadata
 from torch.distributed.checkpoint._traverse import set_element
+
+from lightning_slowmo.attributes import temporarily
 
 COMMITTED = ".committed"
 """The name of a complete subfolder whose files have yet to be moved up."""
@@ -100,14 +101,9 @@ class _Planner(dcp.DefaultLoadPlanner):
         set_element(self.original_state_dict, self.mappings[read_item.dest_index.fqn], loaded)
 
 
-@contextmanager
-def reading_folders(weights_only: bool | None) -> Iterator[None]:
+def reading_folders(weights_only: bool | None) -> AbstractContextManager[None]:
     """In this context, let Lightning read sharded folders with :class:`FolderReader`."""
-    original, dcp.load = dcp.load, partial(_load_for_lightning, weights_only)  # type: ignore[assignment]
-    try:
-        yield
-    finally:
-        dcp.load = original
+    return temporarily(dcp, load=partial(_load_for_lightning, weights_only))
 
 
 def _load_for_lightning(weights_only: bool | None, state: dict[str, Any], checkpoint_id: Path) -> None:

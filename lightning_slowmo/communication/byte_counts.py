@@ -1,9 +1,10 @@
 """Counts the bytes that a worker sends and receives."""
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from threading import current_thread
 
+from lightning_slowmo.attributes import temporarily
 from lightning_slowmo.communication.transfer import BackgroundThread
 
 
@@ -32,14 +33,9 @@ class ByteCounts:
         (sent, received), self._reported = self._reported, (self.sent, self.received)
         return self.sent - sent, self.received - received
 
-    @contextmanager
-    def overhead(self) -> Iterator[None]:
+    def overhead(self) -> AbstractContextManager[None]:
         """Leave the collectives of this context out of :attr:`payload`: they are not the algorithm's own."""
-        before, self._in_overhead = self._in_overhead, True
-        try:
-            yield
-        finally:
-            self._in_overhead = before
+        return temporarily(self, _in_overhead=True)
 
     @contextmanager
     def counted_as(self, volume: int) -> Iterator[None]:
@@ -48,11 +44,8 @@ class ByteCounts:
         This is for a node whose processes send unequal shards. Otherwise each process counts its bytes for all of them.
         """
         self._add_bytes(volume, volume, payload=not self._in_overhead)
-        before, self._counting = self._counting, False
-        try:
+        with temporarily(self, _counting=False):
             yield
-        finally:
-            self._counting = before
 
     def _count_as_payload(self, volume: int) -> None:
         """Add bytes to :attr:`payload` that were sent as :meth:`overhead`, before it was known that they are used."""

@@ -24,6 +24,7 @@ from typing import Any
 import torch.distributed as dist
 from torch import Tensor
 
+from lightning_slowmo.attributes import temporarily
 from lightning_slowmo.communication.buckets import local_tensor, wait_for
 from lightning_slowmo.communication.checksums import norms
 from lightning_slowmo.communication.node_split import split_over_node
@@ -36,7 +37,7 @@ from lightning_slowmo.elastic.connection import Connection
 from lightning_slowmo.elastic.joining import Joiner
 from lightning_slowmo.elastic.outage import ENDED_ALONE, FINAL_WAIT, Outage, prepare_merge
 from lightning_slowmo.elastic.progress import ElasticSampler, Schedules, decorrelate_seeds
-from lightning_slowmo.elastic.quorum import Quorum, backup, overridden
+from lightning_slowmo.elastic.quorum import Quorum, backup
 from lightning_slowmo.elastic.state import LastAverage, named_parameters, pack, restore
 from lightning_slowmo.elastic.state_transfer import State, unreached
 from lightning_slowmo.engine.membership.base import EQUAL_BATCHES, Agreement, Membership, Trigger
@@ -64,10 +65,6 @@ def processes_as_one_worker() -> Workers:
 
 class ElasticMembership(Membership):
     """The workers that are connected to a rendezvous server at each sync.
-
-    Args:
-        config: the user's configuration.
-        workers: the processes of this worker, from :func:`processes_as_one_worker`.
 
     Attributes:
         name: the random ID of this worker.
@@ -317,10 +314,10 @@ class ElasticMembership(Membership):
                 with ExitStack() as stack:
                     for part in runtime.with_bases():
                         excluded = {*part.excluded, *map(id, self._irregular)}
-                        stack.enter_context(overridden(part, workers=senders, excluded=excluded))
+                        stack.enter_context(temporarily(part, workers=senders, excluded=excluded))
                         if quorum.size == 1 and isinstance(part, OuterLoop):  # nothing is sent, so do not compress
                             in_outage = not self._reply["sync"]
-                            stack.enter_context(overridden(part, average=None, _skips_outer_optimizer=in_outage))
+                            stack.enter_context(temporarily(part, average=None, _skips_outer_optimizer=in_outage))
                     report += average_one(index)
             self._check_node()
             self._complete = True

@@ -1,7 +1,6 @@
 """The quorum of one elastic sync: its interruptible collectives, and the rollback if it does not commit."""
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping, Sequence
 from copy import deepcopy
 from datetime import timedelta
 from functools import partial
@@ -122,17 +121,6 @@ class Quorum(Workers):
 
     def _lost(self, error: RuntimeError) -> SyncError:
         return SyncError(str(error))
-
-
-@contextmanager
-def overridden(target: Any, **attributes: Any) -> Iterator[None]:
-    """Set attributes of an object for the duration of this context."""
-    before = {name: getattr(target, name) for name in attributes}
-    vars(target).update(attributes)
-    try:
-        yield
-    finally:
-        vars(target).update(before)
 
 
 def backup(replica: Replica) -> Callable[[], None]:

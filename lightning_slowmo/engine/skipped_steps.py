@@ -31,11 +31,13 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from typing import Any, cast
 
 import torch
 
 from lightning_slowmo.algorithms.all_reduce import NO_STEP
+from lightning_slowmo.attributes import temporarily
 from lightning_slowmo.communication.process_groups import SyncError
 from lightning_slowmo.communication.user_collectives import JOIN, JOIN_END, listening
 from lightning_slowmo.communication.waits import BLOCKED_SECONDS
@@ -85,16 +87,19 @@ class SkippedSteps:
         self._only_in_join, self.lags_within_worker = only_in_join, False
         workers, resources = engine.workers, ExitStack()
         if not only_in_join or (workers.node is None and isinstance(engine.membership, FixedMembership)):
-            _set(resources, engine, "_before_start", self._before_start)  # in join(), a rank may have no batch
+            resources.enter_context(temporarily(engine, _before_start=self._before_start))  # a rank may have no batch
         if not only_in_join:
-            _set(resources, workers, "_may_skip", True)
-            _set(resources, self.membership, "global_step", global_step)
-            _set(resources, self.membership, "before_giving_way", before_giving_way)
+            resources.enter_context(temporarily(workers, _may_skip=True))
+            hooks = {"global_step": global_step, "before_giving_way": before_giving_way}
+            resources.enter_context(temporarily(self.membership, **hooks))
         if workers.control is not None:
             resources.enter_context(listening(self, workers.control))
         if workers._monitor:
-            _set(resources, workers._monitor, "position", lambda: (self.membership.position, self.launched, *fetched()))
+            resources.enter_context(temporarily(workers._monitor, position=partial(self._position, fetched)))
         self.close = resources.close
+
+    def _position(self, fetched: Callable[[], Sequence[int]]) -> Sequence[int]:
+        return self.membership.position, self.launched, *fetched()
 
     @torch.compiler.disable
     def before_collective(self, name: str, group: Any = None) -> None:
@@ -232,9 +237,3 @@ class SkippedSteps:
 
 def _steps_until_sync(runtime: Runtime) -> int:
     return runtime.period - runtime.steps_since_sync if runtime.steps_since_sync else runtime.next_period()
-
-
-def _set(resources: ExitStack, owner: Any, name: str, value: Any) -> None:
-    """Set an attribute until the resources are closed."""
-    resources.callback(setattr, owner, name, getattr(owner, name))
-    setattr(owner, name, value)

@@ -73,9 +73,6 @@ class Usage:
     """Predicts which units the next backward pass uses, so that only their buckets are launched while it runs.
 
     Its records are those on which all ranks have agreed, so all predict the same. A wrong guess costs time or bytes.
-
-    Args:
-        units: the parameters of each unit.
     """
 
     def __init__(self, units: Sequence[Sequence[Tensor]]) -> None:

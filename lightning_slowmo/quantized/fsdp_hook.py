@@ -23,6 +23,7 @@ from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import FSDPModule
 from torch.nn import Module
 
+from lightning_slowmo.attributes import temporarily
 from lightning_slowmo.checks import check
 from lightning_slowmo.communication.layout import local_shard
 from lightning_slowmo.quantized.advice import warn_if_mostly_vectors
@@ -130,11 +131,8 @@ class QuantizedFSDPHook(TimedHook):
     @contextmanager
     def no_sync(self) -> Iterator[None]:
         """Accumulate gradients in this context without sending them between workers. They stay sharded."""
-        before, self._syncing = self._syncing, False
-        try:
+        with temporarily(self, _syncing=False):
             yield
-        finally:
-            self._syncing = before
 
     def compare_replicas(self) -> None:
         """Collective: compare a sample of each parameter between the workers. Call this before saving a checkpoint.

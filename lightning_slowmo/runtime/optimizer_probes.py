@@ -57,7 +57,7 @@ def weight_copy_keys(optimizer: Optimizer) -> tuple[str, ...]:
     return _copies[optimizer]
 
 
-def _kind(optimizer: Any) -> Hashable:
+def _kind(optimizer: Optimizer) -> tuple[object, ...]:
     """Return all that an optimizer's probe depends on, so that a loop with one per parameter runs a single probe."""
     inner = _wrapped(optimizer)
     tensors = ((p.dtype, p.device) for group in optimizer.param_groups for p in group["params"])

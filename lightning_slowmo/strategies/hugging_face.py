@@ -229,13 +229,13 @@ class SlowMoCallback(LocalSteps):
 
         def unwrap() -> None:
             if vars(owner).get(name) is wrapper:
-                patch.undo()
+                patch.close()
 
-        self._patches.on_undo(unwrap)
+        self._patches.callback(unwrap)
 
     def _remove_hooks(self) -> None:
         """Undo all changes to the Trainer and its model. The engine stays, so that :meth:`finish` still averages."""
-        self._patches.undo()
+        self._patches.close()
         self.detach()
         if self._hooked:
             self._hooked.close()
@@ -343,7 +343,7 @@ class SlowMoCallback(LocalSteps):
             self._hooked.explain_time()
             self._remove_hooks()
         else:
-            self._patches.undo()
+            self._patches.close()
             self.finish()
             self.engine.workers.close()
         if self._log:

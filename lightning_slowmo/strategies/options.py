@@ -143,12 +143,6 @@ def take_arguments(
 ) -> tuple[Algorithm, Options]:
     """Take the algorithm's settings and the options out of a loop's keyword arguments.
 
-    Args:
-        loop: a key of :data:`REFUSED`.
-        algorithm: a configuration, or the name of a preset.
-        given: the keyword arguments.
-        consumers: the classes that receive those that remain.
-
     Raises:
         TypeError: if an argument is unknown, or the loop does not take it.
         ValueError: if a value is invalid, or another class runs this algorithm.

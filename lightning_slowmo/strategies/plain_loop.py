@@ -285,7 +285,7 @@ class LocalSteps:
     def detach(self) -> None:
         """Remove the hooks, and enable DDP's gradient all-reduce again."""
         self._hook_forward(())
-        self._join_patches.undo()
+        self._join_patches.close()
         if self._steps:
             self._steps.close()
         self._steps = None
@@ -418,7 +418,7 @@ def local_steps(
         raise
     finally:
         steps.detach()
-        patches.undo()
+        patches.close()
         if isinstance(membership, ElasticMembership):
             membership.close()
         if participants is not workers:

@@ -20,7 +20,6 @@ from torch.nn import Module
 from lightning_slowmo.checks import check_integer
 from lightning_slowmo.communication.buckets import on_device
 from lightning_slowmo.communication.process_groups import _backend_of, _new_all_to_all_subgroup
-from lightning_slowmo.communication.workers import all_gather
 from lightning_slowmo.compression import QSGD, Compressor, Identity, seeded_generator
 from lightning_slowmo.compression.base import Layout, compute_dtype, draw_seed
 from lightning_slowmo.compression.packing import pack, packed_bytes, unpack
@@ -237,11 +236,11 @@ class AllGather(Message):
         if group.size() == 1:
             return
         if self._is_exact:
-            all_gather(output_tensor, input_tensor, group=group)
+            dist.all_gather_single(output_tensor, input_tensor, group=group)
             return
         sent, shards = self.encode(input_tensor), output_tensor.view(group.size(), -1)
         received = sent.new_empty(group.size(), len(sent))
-        all_gather(received.view(-1), sent, group=group)
+        dist.all_gather_single(received.view(-1), sent, group=group)
         for batch in _batches(*shards.shape):
             self.decode(received[batch], shards[batch])
 

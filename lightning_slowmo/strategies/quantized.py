@@ -82,11 +82,8 @@ class _HookedDDP(StreamsCheckpoints):
         given, patches = self._ddp_kwargs, Patches()
         if not (given.get("bucket_cap_mb") or given.get("bucket_cap_mb_list")):
             patches.set(self, "_ddp_kwargs", given | {"bucket_cap_mb": bucket_cap_mb(model)})
-        try:
-            with sending_only_differences():
-                ddp = wrap(model)
-        finally:
-            patches.undo()
+        with patches, sending_only_differences():
+            ddp = wrap(model)
         node = node_rank if self._node is None else self._node
         hook = register_quantized_hook(ddp, node=node, **settings_of(self.algorithm))
         hook._use(self.algorithm)  # in which a saved None is not today's default

@@ -3,7 +3,6 @@
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from datetime import timedelta
-from functools import partial
 from pathlib import Path
 from typing import Any, ClassVar, override
 from weakref import finalize
@@ -157,7 +156,7 @@ class QuantizedShardedMixin(
             # The last comparison precedes all other hooks, which may export the model on one node.
             last = self.package.callbacks.LambdaCallback(on_train_end=lambda *_: hook.compare_replicas())
             self._trainer.callbacks.insert(0, last)
-            self._patches.on_undo(partial(self._trainer.callbacks.remove, last))
+            self._patches.callback(self._trainer.callbacks.remove, last)
 
     @override
     def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:
@@ -204,7 +203,7 @@ class QuantizedShardedMixin(
     @override
     def teardown(self) -> None:
         """Restore Lightning's clipping, and remove the hook."""
-        self._patches.undo()
+        self._patches.close()
         super().teardown()
 
 

@@ -186,7 +186,7 @@ class SlowMoMixin(EngineStrategy, typed_bases.DDPStrategy):
         node = self.workers.node
         if getattr(state, "process_group", node) is None:
             state.process_group = node
-            self._patches.on_undo(partial(setattr, state, "process_group", None))
+            self._patches.callback(setattr, state, "process_group", None)
         if hook:
             ddp = cast(DistributedDataParallel, self.model)
             ddp.register_comm_hook(node if state is None else state, wrapper(hook) if wrapper else hook)

@@ -13,7 +13,6 @@ from torch.distributed import device_mesh, distributed_c10d
 
 from benchmarks.emulated_gpu.device import CARD
 from benchmarks.emulated_gpu.streams import Stream
-from lightning_slowmo.communication import workers
 
 
 class FutureOnStreams:
@@ -64,10 +63,9 @@ class PretendNCCL(ExitStack):
         self._replace("get_backend", lambda function: self._naming(function, "nccl"))
         self._replace("get_backend_config", lambda function: self._naming(function, "cuda:nccl"))
         self._replace("barrier", self._barrier)
-        for name in ("all_reduce", "broadcast", "all_to_all_single"):
+        for name in ("all_reduce", "broadcast", "all_to_all_single", "all_gather_single"):
             self._replace(name, self._collective)
         self.enter_context(patch.object(dist.ProcessGroup, "abort", lambda group: self.aborted[group].set()))
-        self.enter_context(patch.object(workers, "all_gather", self._collective(workers.all_gather)))
         self.enter_context(patch.object(dist, "batch_isend_irecv", self._point_to_point))
         return self
 

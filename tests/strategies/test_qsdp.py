@@ -7,7 +7,6 @@ from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 
-import lightning_slowmo.strategies.qsdp as qsdp_module
 from lightning_slowmo import QSDP, SlowMoModelParallelStrategy
 from lightning_slowmo.compression import seeded_generator
 from tests.harness import run, run_trainers
@@ -109,8 +108,8 @@ def mean_gradient(rank, draws=128):
 def traffic(rank):
     """Bytes that the collectives of this process were given, beside what lengths alone predict."""
     handed, found = [], {}
-    gather, exchange = qsdp_module.all_gather, dist.all_to_all_single
-    qsdp_module.all_gather = lambda out, own, **o: (handed.append(own.numel()), gather(out, own, **o))
+    gather, exchange = dist.all_gather_single, dist.all_to_all_single
+    dist.all_gather_single = lambda out, own, **o: (handed.append(own.numel()), gather(out, own, **o))
     dist.all_to_all_single = lambda out, own, **o: (handed.append(own.numel() / SIZE), exchange(out, own, **o))
     try:
         for qsdp, itemsize in ((QSDP(), 4), (QSDP(4, 3), 4), (QSDP(), 2)):
@@ -127,7 +126,7 @@ def traffic(rank):
             backward(model, *batch(rank))
             found[f"{qsdp} {itemsize}"] = sum(handed), expected
     finally:
-        qsdp_module.all_gather, dist.all_to_all_single = gather, exchange
+        dist.all_gather_single, dist.all_to_all_single = gather, exchange
     return found
 
 

@@ -45,10 +45,6 @@ class Monitor:
 
     A failure ends the process at once with status 1: closing the process groups would wait for the other ranks.
 
-    Args:
-        job: the job.
-        timeout: the limit of a step, in seconds.
-
     Attributes:
         store: through which the ranks learn of each other's failures; None while they are not connected.
     """

@@ -1,7 +1,7 @@
 """Detection of weights that are overwritten outside the optimizer: by a hook, a callback or ``load_state_dict()``."""
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from math import gcd, inf
 from typing import Any, cast
 
@@ -11,6 +11,7 @@ from torch import Tensor
 from torch.nn import Embedding, EmbeddingBag, Module, Parameter
 from torch.nn.modules.conv import _ConvNd
 
+from lightning_slowmo.attributes import temporarily
 from lightning_slowmo.communication.buckets import copy_each, fetched, local_tensor
 
 MAX_SAMPLE = 4096
@@ -82,23 +83,16 @@ class WeightOverwriteDetector:
         self._largest_edit = self._edits = self._path = self._zeros = torch.zeros_like(self._owners).float()
         self._previous_period, self._edited, self._quiet_periods = (self._path, [self._after]), False, 0
 
-    @contextmanager
-    def without_edits(self) -> Iterator[None]:
+    def without_edits(self) -> AbstractContextManager[None]:
         """Take no sample before an update in this context, which follows an update and runs no code of the user."""
-        self._may_be_edited = False
-        try:
-            yield
-        finally:
-            self._may_be_edited = True
+        return temporarily(self, _may_be_edited=False)
 
     @contextmanager
     def one_update(self) -> Iterator[None]:
         """Take a single sample after all updates in this context, which runs no code of the user."""
-        self._merges_updates, self._merged_outer_step = True, False
-        try:
+        self._merged_outer_step = False
+        with temporarily(self, _merges_updates=True):
             yield
-        finally:
-            self._merges_updates = False
         self.after_update()
         if self._merged_outer_step:
             self._after_outer_step = self._after

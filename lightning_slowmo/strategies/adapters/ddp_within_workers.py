@@ -5,7 +5,6 @@ Patches the process group of each wrapper during training, so that it all-reduce
 
 from collections.abc import Sequence
 from datetime import timedelta
-from functools import partial
 from typing import Any, Literal
 
 import torch
@@ -24,7 +23,7 @@ from lightning_slowmo.strategies.lightning.lightning_patches import Patches
 def form_workers(
     models: Sequence[Module], per_worker: int | Literal["all"], timeout: timedelta, device: torch.device, undo: Patches
 ) -> Workers:
-    """Collective: return the workers, and confine each DDP wrapper to its worker until ``undo`` is undone.
+    """Collective: return the workers, and confine each DDP wrapper to its worker until ``undo`` is closed.
 
     Raises:
         ValueError: if the processes of a worker would not average their gradients, or not only among themselves.
@@ -42,7 +41,7 @@ def form_workers(
     for wrapper in wrappers:
         complete_constructor(wrapper)
         wrapper._update_process_group(workers.node)
-        undo.on_undo(partial(_return_to_world, wrapper))
+        undo.callback(_return_to_world, wrapper)
         equalize_parameters(wrapper)
     return workers
 

@@ -72,10 +72,8 @@ def sending_only_differences() -> Iterator[None]:
         original = getattr(module, name, None)
         if original is not None and not isinstance(original, partial):  # else an enclosing context has replaced it
             patches.set(module, name, partial(replacement, original))
-    try:
+    with patches:
         yield
-    finally:
-        patches.undo()
 
 
 def _equalize(group: Any, tensors: Sequence[Tensor]) -> None:

@@ -24,11 +24,6 @@ from lightning_slowmo.strategies.lightning.typed_bases import Trainer
 class GlobalStep:
     """Lets the Trainer's count of steps follow the other ranks', for good or until the next batch.
 
-    Args:
-        trainer: the Trainer of one fit.
-        limit: keeps the number of steps that this rank has really taken.
-        rank: returns the rank of the active worker, which a warning names.
-
     Attributes:
         before_batch: the ``global_step`` at the start of this batch.
         shown: the steps that ``global_step`` includes only until the next batch.

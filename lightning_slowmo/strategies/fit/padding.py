@@ -32,13 +32,7 @@ BY_RANK = "combined_loader_by_rank"
 
 
 class Padding:
-    """Pads this rank's training data during one fit.
-
-    Args:
-        strategy: the strategy, whose workers need not exist before the first epoch.
-        trainer: its Trainer.
-        patches: collects the replacements of Lightning's methods.
-    """
+    """Pads this rank's training data during one fit."""
 
     def __init__(self, strategy: EngineStrategy, trainer: Trainer, patches: Patches) -> None:
         self._strategy, self._trainer, self._patches = strategy, trainer, patches
@@ -145,7 +139,7 @@ class Padding:
             return run(fetcher)
         if self._longest is None:
             self._longest = LongestStream(self._strategy.workers, self._while_waiting)
-            self._patches.on_undo(self._longest.close)
+            self._patches.callback(self._longest.close)
         if self._padded.longest is None:  # Lightning has begun this pass in setup_data
             self._padded.longest = self._longest
             self._longest.start_pass()

@@ -23,6 +23,7 @@ from typing import Any, override
 import torch
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
+from lightning_slowmo.attributes import temporarily
 from lightning_slowmo.communication.simulated import all_pause_with
 from lightning_slowmo.engine.engine import Engine
 from lightning_slowmo.engine.membership import places
@@ -63,7 +64,7 @@ class Skipping:
         strategy, patches, loop = self._strategy, self._patches, self._trainer.fit_loop.epoch_loop
         self._workers = [_WorkerSteps(engine, self) for engine in strategy.engines]
         for steps in self._workers:
-            patches.on_undo(steps.close)
+            patches.callback(steps.close)
         patches.set(loop, "on_advance_end", partial(self._stop_at_step, loop.on_advance_end))
         for each in self._trainer.callbacks:
             if isinstance(each, strategy.package.callbacks.ModelCheckpoint):
@@ -71,7 +72,7 @@ class Skipping:
                 if each._every_n_train_steps:
                     self._savers.append(saver := StepSaver(each, self._trainer))
                     patches.set(each, "on_train_batch_end", partial(self._save_at_step, saver, each.on_train_batch_end))
-        patches.on_undo(self._forget_batch)
+        patches.callback(self._forget_batch)
 
     @property
     def _is_simulated(self) -> bool:
@@ -329,11 +330,8 @@ class _WorkerSteps(SkippedSteps):
 
     @override
     def answer(self, place: str, *flags: str, adopts: bool = True) -> Gathered | None:
-        self.at_step.is_waiting = "by_step" in flags
-        try:
+        with temporarily(self.at_step, is_waiting="by_step" in flags):
             return super().answer(place, *flags, adopts=adopts)
-        finally:
-            self.at_step.is_waiting = False
 
     @override
     def _before_joining(self, gathered: Gathered) -> None:

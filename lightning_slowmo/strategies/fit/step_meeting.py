@@ -49,12 +49,6 @@ class MeetingState(Enum):
 class StepMeeting:
     """One rank's part in that meeting, which all saves and the stop after one batch share.
 
-    Args:
-        steps: exchanges this rank's control messages, and joins the syncs that they announce.
-        trainer: the Trainer of one fit.
-        count: moves its ``global_step``.
-        limit: keeps the number of steps that this rank has really taken.
-
     Attributes:
         state: how the meeting after this batch has ended.
         is_waiting: whether this rank's current control message is for this meeting.

@@ -68,10 +68,8 @@ class StepSaver:
         self.served, patches = self._trainer.global_step, Patches()
         if not self.is_due:
             patches.set(self._callback, "_every_n_train_steps", _DividesAll(self._period))
-        try:
+        with patches:
             self.hook()
-        finally:
-            patches.undo()
 
     def has_stopped(self, steps_in_batch: int) -> bool:
         """Return whether ``global_step`` has passed over multiples that it would reach without a skipped step.

@@ -6,10 +6,10 @@ Patches the epoch loop's counters during a requested save, which belongs to the 
 
 import sys
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, nullcontext
 from copy import deepcopy
-from functools import partial, reduce
+from functools import reduce
 from importlib import import_module
 from typing import Any
 
@@ -181,11 +181,8 @@ def stand_in(module: Module) -> Any:
     return proxy_class()
 
 
-class Patches:
-    """Changes to Lightning's objects that last until the end of a fit."""
-
-    def __init__(self) -> None:
-        self._undo: list[Callable[[], None]] = []
+class Patches(ExitStack[None]):
+    """Changes to Lightning's objects that last until this stack is closed, as at the end of a fit."""
 
     def set(self, owner: Any, name: str, value: Any) -> None:
         """Set an attribute until the end of the fit, when the original is restored."""
@@ -195,12 +192,11 @@ class Patches:
             state, original = owner.__getstate__, {name: before, "__getstate__": self}
             self.set(owner, "__getstate__", lambda: {k: v for k, v in (state() | original).items() if v is not self})
 
+        @self.callback
         def undo() -> None:
             object.__delattr__(owner, name)
             if before is not self:
                 object.__setattr__(owner, name, before)
-
-        self._undo.append(undo)
 
     def shadow(self, owner: object, name: str, value: Any) -> None:
         """Override an attribute of one object until the end of the fit, without storing anything in that object.
@@ -216,19 +212,9 @@ class Patches:
 
         cls.__getattribute__ = get_attribute
         if own_look_up:
-            self.on_undo(partial(setattr, cls, "__getattribute__", own_look_up))
+            self.callback(setattr, cls, "__getattribute__", own_look_up)
         else:
-            self.on_undo(partial(delattr, cls, "__getattribute__"))
-
-    def on_undo(self, function: Callable[[], None]) -> None:
-        """Add a function that undoes another change."""
-        self._undo.append(function)
-
-    def undo(self) -> None:
-        """Undo all changes, the last one first."""
-        while self._undo:
-            undo = self._undo.pop()
-            undo()
+            self.callback(delattr, cls, "__getattribute__")
 
 
 @contextmanager
@@ -245,10 +231,8 @@ def at_end_of_previous_batch(trainer: Trainer) -> Iterator[None]:
         counts.completed -= 1
     if not trainer.fit_loop._should_accumulate():
         patches.set(loop, "_batches_that_stepped", loop._batches_that_stepped - 1)
-    try:
+    with patches:
         yield
-    finally:
-        patches.undo()
 
 
 @contextmanager

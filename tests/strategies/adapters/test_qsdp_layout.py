@@ -236,7 +236,7 @@ class Operations(TorchDispatchMode):
 
 
 def test_the_operations_per_block_are_equal_at_2_and_32_ranks(monkeypatch):
-    monkeypatch.setattr(qsdp, "all_gather", lambda out, own, group: out.view(group.size(), -1).copy_(own))
+    monkeypatch.setattr(qsdp.dist, "all_gather_single", lambda out, own, group: out.view(group.size(), -1).copy_(own))
     monkeypatch.setattr(dist, "all_to_all_single", lambda out, own, group: out.copy_(own))
     monkeypatch.setattr(qsdp, "weight_shards", lambda *_: SHARDS)
 
