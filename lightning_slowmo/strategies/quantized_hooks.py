@@ -68,6 +68,7 @@ def register_quantized_hook(
     equalize_parameters(ddp)
     hook = _hook_in(ddp)
     if hook is not None and hook._closed:  # DDP can neither remove nor replace a hook
+        del hook._time_split
         hook._open(ddp, config, node)
         return hook
     if hasattr(ddp, "logger") and (other := ddp._get_ddp_logging_data().get("comm_hook")):

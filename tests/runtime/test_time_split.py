@@ -68,9 +68,9 @@ def test_a_failing_estimate_ends_no_run(lines):
     assert "ZeroDivisionError" in line
 
 
-def train(name, steps, pause=0.0, workers=None):
+def train(name, steps, pause=0.0, workers=None, model=None):
     torch.manual_seed(0)
-    model = nn.Linear(64, 64) if workers else DistributedDataParallel(nn.Linear(64, 64))
+    model = model or (nn.Linear(64, 64) if workers else DistributedDataParallel(nn.Linear(64, 64)))
     optimizer = torch.optim.Adam(model.parameters())
     torch.manual_seed(workers.rank if workers else torch.distributed.get_rank())
     with local_steps(model, optimizer, name, workers) as loop:
@@ -101,7 +101,9 @@ def with_a_sleeping_rank(rank):
         if rank == 0:
             assert "Rank 1 on" in said[0], name
             assert report.rank_wait_seconds > report.link_wait_seconds, name
-    assert train("quantized", 2).seconds is None
+    model = DistributedDataParallel(nn.Linear(64, 64))
+    assert train("quantized", 14, model=model).seconds is not None
+    assert train("quantized", 2, model=model).seconds is None  # neither measured yet, nor the earlier loop's
     if rank == 0:
         with pytest.warns(UserWarning, match="has never run"):
             train("quantized", 0)
