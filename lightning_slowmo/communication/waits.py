@@ -148,10 +148,8 @@ class WaitMonitor:
         return {rank: Status(*json.loads(text)) for rank, text in zip(ranks, texts or (), strict=False)}
 
     def _explain_wait(self, wait: Wait) -> None:
-        seconds, missing = (
-            time.monotonic() - wait.since,
-            who_is_missing(Status(self.step, wait.what), self._read_others()),
-        )
+        seconds = time.monotonic() - wait.since
+        missing = who_is_missing(Status(self.step, wait.what), self._read_others())
         log.warning(
             "Rank %d has waited %.0f s for %s, at step %d. %s", self._rank, seconds, wait.what, self.step, missing
         )

@@ -44,11 +44,8 @@ class Table:
     """
 
     def __init__(self, compressor: Uniform, parts: Sequence[Sequence[int]], rows: int, longest: int = 0) -> None:
-        self.compressor, self.parts, self.shape = (
-            compressor,
-            tuple(map(tuple, parts)),
-            (len(parts), rows, compressor.bucket),
-        )
+        self.compressor, self.parts = compressor, tuple(map(tuple, parts))
+        self.shape = len(parts), rows, compressor.bucket
         self.longest = -(-max(longest, *map(sum, parts)) // 8) * 8
         runs: list[tuple[int, int]] = []  # the length of each segment, and of the padding that follows it
         for segments in parts:

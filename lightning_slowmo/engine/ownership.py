@@ -157,10 +157,7 @@ class Ownership:
 
     def before_step(self) -> None:
         """Notice parameters that were added to an optimizer, while they have their first values."""
-        size = 0
-        for runtime in self.runtimes:
-            for group in runtime.optimizer.param_groups:
-                size += len(group["params"])
+        size = sum([len(group["params"]) for runtime in self.runtimes for group in runtime.optimizer.param_groups])
         if size != self._size:
             self._size = size
             self._routes.clear()

@@ -20,7 +20,9 @@ def test_ddp_needs_as_many_copies_of_a_shrunk_model_as_of_the_whole_one():
 @pytest.mark.slow
 @pytest.mark.parametrize("preset", PEAK)
 def test_slowmo_plan_has_the_measured_peaks(preset):
-    assert measure(Setting("gpu", "float32", 2, preset))["all"] == pytest.approx(PEAK[preset], abs=0.1)
+    found = measure(Setting("gpu", "float32", 2, preset))
+    assert found["all"] == pytest.approx(PEAK[preset], abs=0.1)
+    assert found["steps"] < 9  # only these have activations on top, and lean's first ones the whole model in flight
 
 
 @pytest.mark.slow

@@ -19,6 +19,7 @@ from lightning_slowmo.algorithms.lean.blocks import block_owners
 from lightning_slowmo.algorithms.lean.embeddings import undo_elementwise_scaling
 from lightning_slowmo.algorithms.lean.plan import BucketPlan, ExchangePlan, Owners, plan_exchanges
 from lightning_slowmo.algorithms.lean.progress import ProgressState
+from lightning_slowmo.algorithms.lean.schedule import START
 from lightning_slowmo.communication.buckets import Bucket
 from lightning_slowmo.communication.byte_counts import one_phase_bytes
 from lightning_slowmo.communication.layout import Slices
@@ -182,7 +183,8 @@ class _Part:
         else:
             self.sent = bucket.read_into(workspace.take(sum(bucket.sizes), plan.wire.dtype, messages.device))
         self.step: Tensor | None = None
-        if not self.kernels.decodes_in_place(plan.wire, messages):
+        is_whole_model = loop.steps < START and loop.fragments == 1  # a vector for all of it would set the peak memory
+        if not (is_whole_model or self.kernels.decodes_in_place(plan.wire, messages)):
             self.step = workspace.take(len(self.sent), self.sent.dtype, self.sent.device)
         self._values = self.sent
         if loop.overwritten:

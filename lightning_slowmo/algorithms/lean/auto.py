@@ -55,9 +55,7 @@ class AutoLeanLoop(LeanLoop):
         if self.passive:
             super().sync()
             return
-        if (
-            self.workers.group is not None and self.workers.size > 1
-        ):  # a single worker and simulated ones have no link to measure
+        if self.workers.group is not None and self.workers.size > 1:  # simulated workers have no link to measure
             self._tune()
         with self._timed():
             super().sync()

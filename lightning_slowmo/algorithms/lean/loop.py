@@ -32,7 +32,7 @@ from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.compression import Identity, Uniform
 from lightning_slowmo.costs.period_tuner import SHORTEST
 from lightning_slowmo.kernels import PLAIN, Kernels, kernels_for
-from lightning_slowmo.runtime.all_reduce.evaluation import FINAL_AVERAGE, load_average
+from lightning_slowmo.runtime.all_reduce.evaluation import FINAL_AVERAGE, FINAL_BUCKET, load_average
 from lightning_slowmo.runtime.all_reduce.residuals import first_residual
 from lightning_slowmo.runtime.base import learning_rates
 from lightning_slowmo.runtime.model_tensors import embedding_tables
@@ -277,7 +277,7 @@ class LeanLoop(OuterLoop):
         if isinstance(self._own_all_reduce.compressor, Identity):
             self.mean()
         else:
-            load_average(self, FINAL_AVERAGE)
+            load_average(self, FINAL_AVERAGE, FINAL_BUCKET)
 
     def restart(self) -> None:
         """Continue from the current parameters, and drop the residuals, which contain earlier progress."""
