@@ -93,7 +93,8 @@ def resume(folder, version, case, **options):
     if "quantized" in case and Version(version) < Version("0.18"):
         options["bits"] = 4  # these versions store no precision, and a new run gives the table 8 bits
     exact_end = patch.object(LeanLoop, "load_final_average", LeanLoop.mean)  # as up to 0.18, to compare every digit
-    with warnings.catch_warnings(record=True) as caught, with_the_rate_of(version), exact_end:
+    end = exact_end if Version(version) < Version("0.19") else nullcontext()
+    with warnings.catch_warnings(record=True) as caught, with_the_rate_of(version), end:
         warnings.simplefilter("always")
         resumed = runs.fit(case, resume=f"{folder}/{case}.ckpt", **options)
     assert not [str(w.message) for w in caught if re.search(FALLBACK, str(w.message))]

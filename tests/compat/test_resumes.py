@@ -1,4 +1,4 @@
-"""Any strategy resumes from any strategy's checkpoint, in each loop, with one process or two, and of 0.17 and 0.18."""
+"""Any strategy resumes from any strategy's checkpoint, in each loop, with one process or two, and of 0.17 on."""
 
 import json
 import os
@@ -20,7 +20,7 @@ from tests.strategies.hugging_face_fits import needs_transformers
 
 pytestmark = [pytest.mark.processes, needs_transformers]
 
-FROZEN = "0.17", "0.18"
+FROZEN = "0.17", "0.18", "0.19"
 OPTIONS = [*LOOPS], [*FROZEN, "today"], STRATEGIES, (1, 2), STRATEGIES, (1, 2)
 """The loop, the version, strategy and processes that save, and the strategy and processes that resume."""
 

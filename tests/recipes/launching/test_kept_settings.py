@@ -84,10 +84,14 @@ def rules_of_0_18(monkeypatch):
         monkeypatch.setattr(f"lightning_slowmo.algorithms.lean.{name}", value)
 
 
-@pytest.mark.usefixtures("rules_of_0_18")
-@pytest.mark.parametrize(("version", "row"), [("0.7", "diloco"), *product(["0.17", "0.18"], ["diloco", "lean"])])
-def test_a_frozen_run_ends_as_its_own_version_ended_it_under_other_defaults(version, row, tmp_path, edit_conf):
+FROZEN = [("0.7", "diloco"), *product(["0.17", "0.18", "0.19"], ["diloco", "lean"])]
+
+
+@pytest.mark.parametrize(("version", "row"), FROZEN)
+def test_a_frozen_run_ends_as_its_own_version_ended_it_under_other_defaults(version, row, tmp_path, edit_conf, request):
     """A change of what null or an absent key means fails here, until it is in ``migrations.EARLIER_DEFAULTS``."""
+    if version != "0.19":
+        request.getfixturevalue("rules_of_0_18")
     extract(f"runs_of_{version}", tmp_path)
     run, whole = tmp_path / row / "interrupted", Record.read(tmp_path / row / "finished")
     edit_conf(f"strategy/{row}", "outer_momentum", 0.3)
