@@ -1,6 +1,7 @@
 """Chooses the setting that would speed up a run, from the cost model and the run's own measurements."""
 
 from dataclasses import dataclass
+from functools import partial
 from typing import Literal
 
 from lightning_slowmo.costs.model import AT_FIRST, HOOKS, RECOMMENDED, TRAFFIC, costs_on, plan
@@ -38,20 +39,22 @@ def advice(setting: Setting, computing: float, step: float, bandwidth: float) ->
     Args:
         setting: the run.
         computing: the seconds per step for which its slowest process computes. That includes its own syncs' work, so
-            the estimates are cautious.
+            another setting adds only the work by which the model has it exceed this one. None is credited with less.
         step: the seconds of a step.
         bandwidth: the bits per second that its link has reached. Round trips have lowered that, and are not added.
 
     Example:
         >>> advice(Setting("quantized", 135_000_000, 2, "gpu", True, False, 30), 1.0, 6.0, 1e8)
-        'With strategy="lean", it would be an estimated 5.9 times as fast'
+        'With strategy="lean", it would be an estimated 6.0 times as fast'
     """
     name, params = setting.name, setting.params
     costs, at_first = costs_on(setting.device, params, step=computing), setting.steps < AT_FIRST[RECOMMENDED][1]
 
     def estimate(other: str, at_first: bool = at_first) -> float:
-        bits, inputs = 4 if setting.elementwise else 8, (params, computing, setting.workers, bandwidth, 0.0)
-        return plan(*inputs, at_first=at_first, costs=costs, bits=bits)[other]["step"]
+        planned = partial(plan, params, at_first=at_first, costs=costs, bits=4 if setting.elementwise else 8)
+        on_free_link = planned(computing, setting.workers, 1e18, 0.0)
+        included = min(on_free_link[each]["step"] for each in (name, other)) - computing if name in TRAFFIC else 0.0
+        return planned(computing - included, setting.workers, bandwidth, 0.0)[other]["step"]
 
     if estimate("ddp") <= step * (1 + NEGLIGIBLE / 2):
         return f"Plain {'FSDP2' if setting.sharded else 'DDP'} would be as fast"
