@@ -30,6 +30,12 @@ def large_batch_gap(strategy: str) -> float:
     return paired(*in_percent(runs[strategy], runs["ddp"], "loss"), "loss").mean
 
 
+def two_bits_step(megabits: str) -> float:
+    """Return the fine-tuning's step time with 2 bits over that with 4, on a link."""
+    runs = grouped(load("speed/two_bits", rate=1e6 * float(megabits)), "strategy")
+    return fine_tuning.step_seconds(runs["quantized_2bit"]) / fine_tuning.step_seconds(runs["quantized"])
+
+
 def lora_gain_percent(strategy: str) -> float:
     """Return the percent of DDP's gain over training alone that a strategy has in the LoRA job."""
     runs = grouped(jobs.lora_jobs(), "strategy")
@@ -78,6 +84,13 @@ def pretraining_loss(strategy: str) -> float:
 def pretraining_gap(strategy: str, task: str = "pretraining") -> float:
     """Return by how many percent a strategy's loss exceeds DDP's in pretraining, by default with eight workers."""
     return paired(*pretraining.above_ddp(strategy, task), "value").mean
+
+
+def cost_of_short_job_rules(task: str) -> float:
+    """Return by how many percent the rules that 0.19 has added raise the loss of ``lean`` in a task."""
+    rows = [*accuracy.task_rows(task, strategy="lean"), *load("accuracy/short_job_rules", task=task)]
+    earlier = [row for row in rows if "value_with_exact_end" not in row]
+    return paired(*in_percent([row for row in rows if row not in earlier], earlier, "value"), "value").mean
 
 
 # The race -------------------------------------------------------------------------------------------------------------
@@ -223,6 +236,18 @@ def node_megabytes(strategy: str, processes: str) -> float:
 def goodput(workers: str) -> float:
     """Return the goodput of elastic or of fixed workers, in percent."""
     return 100 * estimate(load("speed/goodput", strategy=workers), "goodput").mean
+
+
+def share_error(strategy: str) -> float:
+    """Return the most percentage points by which a reported part of the time differs from the true one."""
+    rows = load("speed/time_split", strategy=strategy)
+    return 100 * max(abs(a - b) for row in rows for a, b in zip(row["reported"], row["true"], strict=True))
+
+
+def advised_gain(statistic: str) -> float:
+    """Return a statistic of the gains that a run's advice has brought, each over its estimate."""
+    rows = load("speed/time_split", advised="lean")
+    return STATISTICS[statistic](row["gain"] / row["estimated_gain"] for row in rows)
 
 
 def busiest_owner(model: str) -> float:

@@ -45,16 +45,22 @@ def lora() -> str:
 
 
 def short() -> str:
-    """Return the time, the end and the loss of a short job with all parameters."""
+    """Return the time, the end and the loss of each short job with all parameters."""
     rows, lines = load("speed/short_job"), []
     (alone,) = grouped(rows, "strategy")[ALONE]
     for row in rows:
+        label = LABELS[row["strategy"]] + (" of 0.18" if row["version"].startswith("0.18") else "")
         link = "" if row is alone else link_name(row["rate"])
+        slowdowns = _training_seconds(row) / _training_seconds(alone), row["seconds"] / alone["seconds"]
         end = f"{row['end_seconds']:.0f}", f"{row['end_bytes'] / 2e6:.0f}"
-        slowdown = row["seconds"] / alone["seconds"]
-        lines.append((LABELS[row["strategy"]], link, f"{slowdown:.2f}", *end, f"{row['loss']:.3f}"))
-    headings = "strategy", "link", "job ÷ training alone", "its end, s", "its end, MB", "held-out loss"
-    return stamped(markdown(headings, lines, labels=2), rows)
+        lines.append((label, link, *(f"{each:.2f}" for each in slowdowns), *end, f"{row['loss']:.3f}"))
+    headings = "strategy", "link", "job ÷ training alone", "with evaluation and save", "its end, s", "its end, MB"
+    return stamped(markdown((*headings, "held-out loss"), lines, labels=2), rows)
+
+
+def _training_seconds(row: Row) -> float:
+    """Return the seconds of a job's start, its steps and its end."""
+    return row["seconds"] - row["evaluation_seconds"] - row["save_seconds"]
 
 
 def phases(model: str) -> str:

@@ -34,10 +34,7 @@ def figures() -> list[Row]:
     A loss is a mean with the half-width of its interval. It is None for DDP itself, and where there is no run.
     """
     slowdowns, rows = fine_tuning.slowdowns("two_bits") | fine_tuning.slowdowns(), []
-    pretrained = {
-        "quantized": pretraining.above_ddp("quantized, 4 bits"),
-        "quantized_2bit": two_bits.above_ddp("pretraining_wide"),
-    }
+    pretrained = {"quantized_2bit": two_bits.above_ddp("pretraining_wide")}
     for name in ADVICE:
         gaps = {
             "fine-tuning": paired(*fine_tuning.above_ddp(name), "loss"),

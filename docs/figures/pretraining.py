@@ -12,7 +12,7 @@ SETTINGS = {
 }
 """Each setting's task, and the factor on its learning rate."""
 
-STRATEGIES = "quantized, 4 bits", "lean", "slowmo"
+STRATEGIES = "quantized", "quantized, 4 bits", "lean", "slowmo"
 
 OUTER_STEPS = {
     "diloco, every 30": "`diloco`",
