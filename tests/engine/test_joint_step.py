@@ -26,11 +26,11 @@ STEPS = 14
 
 def network(layers=5):
     torch.manual_seed(0)
-    return nn.Sequential(*(nn.Linear(4, 4, dtype=torch.float64) for _ in range(layers)))
+    return nn.Sequential(*(nn.Linear(4, 4) for _ in range(layers)))
 
 
 def loss_of(net, rank, step):
-    x = torch.randn(8, 4, generator=torch.Generator().manual_seed(100 * rank + step), dtype=torch.float64)
+    x = torch.randn(8, 4, generator=torch.Generator().manual_seed(100 * rank + step)).to(net[0].weight)
     return (net(x) - x).square().mean()
 
 
@@ -40,7 +40,7 @@ def weights(net):
 
 def train(workers, algorithm, loop, layers=5):
     """Train with an optimizer per parameter, and return the final weights and the number of control messages."""
-    net = network(layers)
+    net = network(layers).to(torch.float64 if "float64" in loop else torch.float32)
     other = {name: x - 0.3 for name, x in net.state_dict().items()}
     optimizers = {p: torch.optim.Adam([p], 0.01) for p in net.parameters()}
 
@@ -73,7 +73,9 @@ def test_steps_in_the_backward_pass_give_the_weights_of_steps_after_it(workers, 
 
 
 @pytest.mark.parametrize("name", ALGORITHMS)
-@pytest.mark.parametrize("loop", ["plain", "idle", "overwritten", "idle and overwritten", "idle and validated"])
+@pytest.mark.parametrize(
+    "loop", ["plain", "overwritten", "idle and overwritten", "idle and overwritten in float64", "idle and validated"]
+)
 def test_the_weights_are_those_of_a_sync_after_each_step(name, loop, monkeypatch):
     joint = simulate(2, lambda workers: train(workers, ALGORITHMS[name], loop))
     monkeypatch.setattr(joint_step, "FEW_OPTIMIZERS", inf)
