@@ -174,10 +174,8 @@ def test_a_threshold_of_zero_always_sends_and_an_infinite_one_never(workers):
         loud = Training(workers, SQuARM("ring", 2, SignTopK(k=2)), problem, NESTEROV)
         loud.trajectory()
         assert loud.engine.total.skipped == 0
-        payload = sum(
-            SignTopK(k=2).payload_bytes([math.prod(shape) for shape in group if math.prod(shape)], torch.float64)
-            for group in CHANGING.groups
-        )
+        sizes = [math.prod(shape) for group in CHANGING.groups for shape in group if math.prod(shape)]
+        payload = SignTopK(k=2).payload_bytes(sizes, torch.float64)
         sent = loud.engine.total.bytes_sent - silent.engine.total.bytes_sent
         asked = syncs * min(2, workers.size - 1)  # the triggers that the silent workers send to their neighbours
         assert sent == syncs * min(2, workers.size - 1) * payload - asked

@@ -35,7 +35,7 @@ class Equalized(reference.DiLoCo):
 
 
 class EqualizedByOwners(Equalized):
-    """Each worker equalizes the rows that it averages: those that end in its share of a parameter group."""
+    """Each worker equalizes the rows that it averages: those that end in its share of a bucket, here a group."""
 
     def __init__(self, problem, workers, *settings):
         super().__init__(*settings)
@@ -61,7 +61,7 @@ class EqualizedByOwners(Equalized):
 
 @taking_turns(1, 3)
 def test_the_sharded_outer_step_orthogonalizes_each_owners_rows(workers):
-    problem = replace(CHANGING, groups=(((3, 5), (), (6, 2, 2)), ((7,), (4, 2, 3), (5, 1), (6, 4))))  # each a bucket
+    problem = replace(CHANGING, groups=(((3, 5), (), (6, 2, 2), (7,)), ((4, 2, 3), (5, 1), (6, 4))))  # each a bucket
     for overlap in (0, 1, 2, 3):
         outer = EqualizedByOwners(problem, workers.size, 0.8, 0.6)
         inner = partial(reference.SGD, 0.9)

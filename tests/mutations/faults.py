@@ -134,8 +134,8 @@ FAULTS = {
     ),
     "workers_start_from_different_weights": Fault(
         "lightning_slowmo/engine/engine.py",
-        "                broadcast_if_different(replica.workers, runtime.trained_parameters())\n",
-        "",
+        "broadcast_if_different(replica.workers, [p for runtime in new for p in runtime.trained_parameters()])",
+        "pass",
         "tests/engine/test_engine.py::test_workers_with_different_initial_weights_start_from_those_of_worker_0",
     ),
     "the_guard_misses_different_global_parameters": Fault(

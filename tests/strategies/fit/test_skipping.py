@@ -32,7 +32,6 @@ from lightning_slowmo import (
     Workers,
     local_steps,
 )
-from lightning_slowmo.communication.workers import all_gather
 from tests.harness import busy, run, run_trainers
 from tests.on_workers import on_workers, timeout
 from tests.strategies.models import Regression, data, numbers, trainer
@@ -229,7 +228,7 @@ def test_a_skip_is_counted_before_every_kind_of_collective(workers):
     x, pair, group, methods = torch.ones(1), torch.ones(2), dist.new_group(), wrapped()
     for collective in (
         lambda: dist.all_gather_object([None, None], 0),
-        lambda: all_gather(pair, x),
+        lambda: dist.all_gather_single(pair, x),
         lambda: dist.all_to_all_single(pair, torch.ones(2)),
         lambda: dist.broadcast(x, 0, group),
         torch.inference_mode()(lambda: dist.reduce(x, 1)),
@@ -324,7 +323,7 @@ def test_the_wait_for_every_kind_of_asynchronous_collective_ends_at_once(workers
 
     def train_batch(*_):
         for function, *arguments in (
-            (all_gather, pair, x),
+            (dist.all_gather_single, pair, x),
             (dist.all_gather, [*pair.split(1)], x),
             (dist.all_to_all_single, pair, torch.ones(2)),
             (dist.broadcast, x, 0),
