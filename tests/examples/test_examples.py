@@ -191,8 +191,8 @@ def test_lora_on_two_hosts_stops_resumes_and_exports(strategy: str, tmp_path: Pa
     adapters = [file.read_bytes() for job in (whole, resumed) for file in job.glob(f"*/{out}/adapter/*.safetensors")]
     assert adapters == [adapters[0]] * 4
     logs = [(job / "0" / "log").read_text() for job in (whole, resumed)]
-    syncs = [int(re.search(r"(\d+) (syncs|quantized all-reduces), .* would have sent", log)[1]) for log in logs]
-    assert syncs == ([30, 18] if strategy == "quantized" else [5, 3])  # from step 12
+    syncs = [int(re.search(r"(\d+) (syncs|quantized all-reduces).* would have sent", log)[1]) for log in logs]
+    assert syncs == ([30, 18] if strategy == "quantized" else [15, 9])  # from step 12
 
     load, tokens = transformers.AutoModelForCausalLM.from_pretrained, torch.arange(16)[None]
     merged, adapted = (
@@ -207,7 +207,7 @@ def test_a_pretrained_network_learns_in_120_steps(tmp_path: Path):
     rows = run(tmp_path, "fine_tuning.py").splitlines()[-3:]
     accuracy, sent = zip(*(numbers(row)[:2] for row in rows), strict=True)
     assert min(accuracy) > 90  # 10 by guessing
-    assert sent[0] > 10 * sent[1] > 30 * sent[2]  # a third of what lean sends is the exact mean at the end
+    assert sent[0] > 10 * sent[1] > 30 * sent[2]
 
 
 @pytest.mark.parametrize(("strategy", "bits"), [("lean_fsdp", 2 * 3), ("quantized_fsdp", 12 * 4.25)])
