@@ -96,7 +96,8 @@ def test_a_new_user_trains_in_an_empty_folder_and_reads_what_was_saved(installed
     (tmp_path / "walk.py").write_text(WALK)
     done = run(installed / "python", "walk.py", folder=tmp_path)
     assert str(installed.parent) in done.stdout
-    line = r"3 syncs, \S+ MB sent per worker \(DDP would have sent 0.00032\), \d+ % of the time in syncs, largest drift"
+    line = r"3 syncs, \S+ MB sent per worker \(DDP would have sent 0.00032\), largest drift"
+    assert done.stderr.count("In all, this process has computed for") == 1, done.stderr
     assert len(re.findall(line, done.stderr)) == 1, done.stderr
 
 

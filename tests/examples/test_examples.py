@@ -210,7 +210,7 @@ def test_a_pretrained_network_learns_in_120_steps(tmp_path: Path):
     assert sent[0] > 10 * sent[1] > 30 * sent[2]
 
 
-@pytest.mark.parametrize(("strategy", "bits"), [("lean_fsdp", 2 * 3), ("quantized_fsdp", 12 * 4.25)])
+@pytest.mark.parametrize(("strategy", "bits"), [("lean_fsdp", (2 + 4 / 3) * 3), ("quantized_fsdp", 12 * 4.25)])
 def test_a_sharded_language_model_learns(strategy: str, bits: float, tmp_path: Path):
     """With a narrow GPT-2, because four processes of the example's default need 11 GB."""
     transformers = pytest.importorskip("transformers")
@@ -220,7 +220,7 @@ def test_a_sharded_language_model_learns(strategy: str, bits: float, tmp_path: P
     printed = run(tmp_path, "sharded_fine_tuning.py", "--model", str(tmp_path), "--steps", "12", "--strategy", strategy)
     before, after, sent = numbers(printed.splitlines()[-1])
     assert after < before
-    assert sent == pytest.approx(1.25 * bits / 8, rel=0.1)  # 1.25 million parameters, in two periods or twelve steps
+    assert sent == pytest.approx(1.25 * bits / 8, rel=0.1)  # 1.25 million; lean sends all twice, then four thirds
 
 
 def test_the_command_line_takes_the_file_and_overrides(tmp_path: Path):
