@@ -36,6 +36,13 @@ def two_bits_step(megabits: str) -> float:
     return fine_tuning.step_seconds(runs["quantized_2bit"]) / fine_tuning.step_seconds(runs["quantized"])
 
 
+def eight_bits_step_percent() -> float:
+    """Return by how many percent 8 bits with error feedback lengthen the fine-tuning's step at 1 Gbit/s."""
+    runs = grouped(fine_tuning.timed("fine_tuning_precisions"), "strategy")
+    eight, four = (fine_tuning.step_seconds(runs[name]) for name in ("quantized_8_bits_error_feedback", "quantized"))
+    return 100 * (eight / four - 1)
+
+
 def lora_gain_percent(strategy: str) -> float:
     """Return the percent of DDP's gain over training alone that a strategy has in the LoRA job."""
     runs = grouped(jobs.lora_jobs(), "strategy")
