@@ -38,8 +38,8 @@ def advice(setting: Setting, computing: float, step: float, bandwidth: float) ->
 
     Args:
         setting: the run.
-        computing: the seconds per step for which its slowest process computes. That includes its own syncs' work, so
-            another setting adds only the work by which the model has it exceed this one. None is credited with less.
+        computing: the seconds per step for which its slowest process computes, also for its syncs. A setting with
+            costlier syncs adds the difference. One with cheaper syncs is not assumed to compute less.
         step: the seconds of a step.
         bandwidth: the bits per second that its link has reached. Round trips have lowered that, and are not added.
 
