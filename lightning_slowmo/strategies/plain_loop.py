@@ -255,7 +255,7 @@ class LocalSteps:
         closure = next((value for value in (*arguments[1:], *options.values()) if callable(value)), None)
         if closure is None or not self._exchanges_gradients:
             return self._after_backward(hooked, optimizer)
-        self.engine.before_update()  # the optimizer may move the weights before it calls the closure
+        self.engine.before_update(hooked.optimizer)  # it may move the weights before it calls the closure
 
         def exchanging() -> Any:
             loss = closure()

@@ -7,12 +7,26 @@ import lightning as L
 import pytest
 import torch
 from torch import nn
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
 from torch.utils.data import DataLoader
 
-from lightning_slowmo import Engine, LocalSGD, SimulatedStrategy, SlowMo, Workers, local_steps
+from lightning_slowmo import (
+    APMSqueeze,
+    Engine,
+    LocalSGD,
+    PostLocal,
+    SimulatedStrategy,
+    SlowMo,
+    SyncError,
+    Workers,
+    local_steps,
+)
+from lightning_slowmo.attributes import temporarily
 from lightning_slowmo.engine import joint_step
+from lightning_slowmo.engine.skipped_steps import SkippedSteps
 from tests.engine.small_loop import equal
-from tests.on_workers import on_workers, simulate
+from tests.on_workers import on_workers, simulate, timeout
 from tests.strategies.models import trainer
 
 ALGORITHMS = {
@@ -20,7 +34,11 @@ ALGORITHMS = {
     "streaming": SlowMo(sync_every=4, overlap=1, fragments=2),
     "lean": "lean",
     "sgp": "sgp",
+    "allreduce": "allreduce",
+    "post-local": SlowMo(sync_every=PostLocal(4, 3)),
 }
+LOOPS = "plain", "overwritten", "idle and overwritten", "idle and overwritten in float64", "idle and validated"
+LOOPS += "loaded between two steps", "loaded between two steps in float64"
 STEPS = 14
 
 
@@ -29,8 +47,12 @@ def network(layers=5):
     return nn.Sequential(*(nn.Linear(4, 4) for _ in range(layers)))
 
 
+def batch(rank, step):
+    return torch.randn(8, 4, generator=torch.Generator().manual_seed(100 * rank + step))
+
+
 def loss_of(net, rank, step):
-    x = torch.randn(8, 4, generator=torch.Generator().manual_seed(100 * rank + step)).to(net[0].weight)
+    x = batch(rank, step).to(net[0].weight)
     return (net(x) - x).square().mean()
 
 
@@ -57,6 +79,8 @@ def train(workers, algorithm, loop, layers=5):
             for p in optimizers:
                 if p.grad is not None and p is not idle:
                     update(p)
+                if "between" in loop and step == 11 and p is net[0].weight:
+                    net[-1].load_state_dict({name: x + 0.3 for name, x in net[-1].state_dict().items()})
             if "overwritten" in loop and step == 11:
                 net.load_state_dict(other)
             if "validated" in loop and step % 3 == 0:
@@ -73,9 +97,7 @@ def test_steps_in_the_backward_pass_give_the_weights_of_steps_after_it(workers, 
 
 
 @pytest.mark.parametrize("name", ALGORITHMS)
-@pytest.mark.parametrize(
-    "loop", ["plain", "overwritten", "idle and overwritten", "idle and overwritten in float64", "idle and validated"]
-)
+@pytest.mark.parametrize("loop", LOOPS)
 def test_the_weights_are_those_of_a_sync_after_each_step(name, loop, monkeypatch):
     joint = simulate(2, lambda workers: train(workers, ALGORITHMS[name], loop))
     monkeypatch.setattr(joint_step, "FEW_OPTIMIZERS", inf)
@@ -97,7 +119,7 @@ def test_four_times_the_optimizers_take_at_most_four_times_the_calls(name):
 
         with local_steps(net, optimizers, ALGORITHMS[name], Workers()):
             for step in range(STEPS):
-                sys.setprofile(note if step > 5 else None)
+                sys.setprofile(note if step > 7 else None)  # after the first sync, which probes the optimizers
                 loss_of(net, 0, step).backward()
                 for optimizer in optimizers:
                     optimizer.step()
@@ -138,6 +160,66 @@ def test_a_rank_may_skip_some_of_the_steps_before_a_collective(workers, name):
     assert {runtime.steps for runtime in steps.engine.runtimes} == {STEPS}
 
 
+@on_workers(2)
+def test_averaged_gradients_give_the_weights_of_ddp(workers):
+    net = network()
+    wrapper, optimizer = nn.parallel.DistributedDataParallel(net), torch.optim.Adam(net.parameters(), 0.01)
+    for step in range(1, STEPS + 1):
+        x = batch(workers.rank, step)
+        (wrapper(x) - x).square().mean().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    assert torch.equal(train(workers, "allreduce", "plain")[0], weights(net))
+
+
+@on_workers(4, each=["slowmo", "lean"])
+def test_a_model_that_is_sharded_within_each_worker_takes_joint_steps(workers, name):
+    mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("worker", "shard"))["shard"]
+
+    def end():
+        net = fully_shard(network(), mesh=mesh)
+        optimizers = [torch.optim.Adam([p], 0.01) for p in net.parameters()]
+        with local_steps(net, optimizers, ALGORITHMS[name], Workers.from_world(timeout(), per_node=2)):
+            for step in range(STEPS):
+                x = batch(workers.rank, step)
+                (net(x) - x).square().mean().backward()
+                for optimizer in optimizers:
+                    optimizer.step()
+                net.zero_grad()
+        return torch.cat([p.full_tensor().flatten() for p in net.parameters()]).detach()
+
+    joint = end()
+    with temporarily(joint_step, FEW_OPTIMIZERS=inf):
+        assert torch.equal(joint, end())
+    assert equal(workers, joint)
+
+
+def test_a_rank_that_leaves_out_a_step_with_averaged_gradients_is_named_in_that_batch():
+    def skip(workers):
+        net = network()
+        optimizers = [torch.optim.SGD([p], 0.1) for p in net.parameters()]
+        engine = Engine("allreduce", optimizers, workers, net)
+        SkippedSteps(engine)
+        loss_of(net, workers.rank, 0).backward()
+        engine.after_backward()
+        for index in range(len(optimizers) - 1 - workers.rank):
+            optimizers[index].step()
+            engine.after_step(index)
+        with pytest.raises(SyncError, match="Rank 1 has taken fewer steps"):
+            engine.before_batch()
+
+    simulate(2, skip)
+
+
+def test_apmsqueeze_completes_each_step_at_once_and_so_keeps_later_edits(monkeypatch):
+    def end(workers):
+        return train(workers, APMSqueeze(warmup_steps=3), "idle and overwritten")[0]
+
+    many, _ = simulate(2, end)
+    monkeypatch.setattr(joint_step, "FEW_OPTIMIZERS", inf)
+    assert torch.equal(simulate(2, end)[0], many)
+
+
 class LayerWise(L.LightningModule):
     """Has an optimizer per parameter, of which the first steps in every other batch."""
 
@@ -162,7 +244,7 @@ def fit(name, epochs, save=None, **resume):
     return weights(module)
 
 
-@pytest.mark.parametrize("name", ["slowmo", "lean"])
+@pytest.mark.parametrize("name", ["slowmo", "lean", "allreduce", "post-local"])
 def test_the_trainer_syncs_at_the_end_of_a_batch_and_resumes_exactly(name, tmp_path, monkeypatch):
     whole = fit(name, 3, save=tmp_path / "first.ckpt")
     assert torch.equal(fit(name, 3, ckpt_path=tmp_path / "first.ckpt"), whole)

@@ -16,40 +16,50 @@ EARLY_STAGES = Lean(Stages(dict(zip((0, 18, 42), Lean().sync_every.lengths, stri
 """The preset, with all its periods within 72 steps."""
 
 
+def step_all(engine):
+    """Return the last step's report."""
+    for index, optimizer in enumerate(engine.replica.optimizers):
+        engine.after_backward(index=index)
+        optimizer.step()
+        report = engine.after_step(index)
+    return report
+
+
+@pytest.mark.parametrize("layers", [1, 9])
 @pytest.mark.parametrize(("algorithm", "deferred", "steps"), [(EARLY_STAGES, True, 30), (SHORT_OVERLAP, False, 50)])
-def test_no_step_without_a_sync_waits_for_the_whole_gpu(algorithm, deferred, steps):
-    model, drains = nn.Linear(32, 3072, device="meta"), []  # with blocks for every fragment
+def test_no_step_without_a_sync_waits_for_the_whole_gpu(algorithm, deferred, steps, layers):
+    model = nn.ModuleList(nn.Linear(32, 3072, device="meta") for _ in range(layers))  # with blocks for every fragment
+    drains = []
     with CountingGPU() as gpu:
-        optimizer = torch.optim.SGD(model.to(CARD).parameters(), 0.1)
-        engine = Engine(algorithm, [optimizer], SilentWorkers(gpu, 0), model, defer_outer_step=deferred)
+        optimizers = [torch.optim.SGD(layer.to(CARD).parameters(), 0.1) for layer in model]
+        engine = Engine(algorithm, optimizers, SilentWorkers(gpu, 0), model, defer_outer_step=deferred)
         engine.guard.check = lambda *_: None  # it needs values
         for step in range(72):
             before = gpu.counts.copy()
             engine.before_batch()
             for p in model.parameters():
                 p.grad = torch.empty_like(p)
-            engine.after_backward()
-            optimizer.step()
-            if engine.after_step() is None and step >= 12:
+            if step_all(engine) is None and step >= 12:
                 drains.append([where for kind, where in gpu.counts - before if kind == "drains"])
     assert drains == [[]] * steps
 
 
+@pytest.mark.parametrize("count", [1, 9])
 @pytest.mark.parametrize("overwritten_at", [6, 7])
-def test_an_outer_step_between_syncs_leaves_overwritten_weights_as_on_a_cpu(overwritten_at):
+def test_an_outer_step_between_syncs_leaves_overwritten_weights_as_on_a_cpu(overwritten_at, count):
     def train(workers, device):
-        model = nn.Linear(2, 3, bias=False).to(device)
-        nn.init.ones_(model.weight)
-        optimizer = torch.optim.SGD(model.parameters(), 0.01)
-        engine = Engine(SHORT_OVERLAP, [optimizer], workers, model)
+        model = nn.ParameterList(torch.ones(3, 2) for _ in range(count)).to(device)
+        optimizers = [torch.optim.SGD([p], 0.01) for p in model]
+        engine = Engine(SHORT_OVERLAP, optimizers, workers, model)
         for step in range(8):  # the sync follows step 5, and its outer step follows step 7
-            if step == overwritten_at:
-                model.weight.data.fill_(5.0)
-            model.weight.grad = torch.full_like(model.weight, 1.0 + workers.rank)
-            engine.after_backward()
-            optimizer.step()
-            engine.after_step()
-        return model.weight.detach().cpu(), len(engine.runtimes[0].overwritten)
+            for index, p in enumerate(model):
+                if step == overwritten_at and index == count - 1:
+                    p.data.fill_(5.0)
+                p.grad = torch.full_like(p, 1.0 + workers.rank)
+                engine.after_backward(index=index)
+                optimizers[index].step()
+                engine.after_step(index)
+        return torch.stack([*model]).detach().cpu(), len(engine.runtimes[-1].overwritten)
 
     expected = together(Workers.simulated(2), lambda workers: train(workers, "cpu"))
     with Pretend():

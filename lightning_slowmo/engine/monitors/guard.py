@@ -57,15 +57,17 @@ class Guard:
             runtime.mark_overwritten(tensors[name] for kind, name in differing if kind == "anchor")
 
     @contextmanager
-    def checking_sync(self, runtime: Runtime, due: Sequence[Runtime]) -> Iterator[None]:
+    def checking_sync(self, runtime: Runtime, due: Sequence[int]) -> Iterator[None]:
         """Collective: run :meth:`check` if a runtime's sync in this context is number 1, 2, 4, 8 and so on.
 
         An algorithm that keeps the parameters equal is checked after its sync, which may replace the local step. Under
-        any other, the first of the runtimes that are due on the same workers checks them all.
+        any other, the first of the runtimes with the indices ``due`` checks all of them that have its workers.
         """
-        afterwards = runtime.in_lockstep
-        together = [runtime] if afterwards else [r for r in due if r.workers is runtime.workers]
-        ending = [r for r in together if r.steps_since_sync >= r.period] if runtime is together[0] else []
+        afterwards, runtimes = runtime.in_lockstep, self.replica.runtimes
+        own = [runtime] if afterwards or runtime.workers is not runtimes[due[0]].workers else []
+        if not own and runtime is runtimes[due[0]]:
+            own = [runtimes[index] for index in due if runtimes[index].workers is runtime.workers]
+        ending = [r for r in own if r.steps_since_sync >= r.period]
         checked = [r for r in ending if (r.steps // r.period).bit_count() == 1]
         check = partial(self.check, runtime.workers, [r for r in checked if not r.externally_modified])
         if checked and not afterwards:

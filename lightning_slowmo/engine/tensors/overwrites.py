@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from math import gcd, inf
-from typing import Any, cast
+from typing import Any, Literal, cast
 
 import numpy as np
 import torch
@@ -22,6 +22,8 @@ MAX_PENDING, MAX_PENDING_NUMEL = 64, 2**21
 
 Sample = Tensor | bytes
 """The watched elements. For float32 on a CPU they are bytes, which take a third of the time to copy and compare."""
+
+type Moment = Literal["before", "after"]
 
 
 class WeightOverwriteDetector:
@@ -76,7 +78,7 @@ class WeightOverwriteDetector:
         self._most_pending = min(MAX_PENDING, MAX_PENDING_NUMEL // max(1, len(self._owners)))
         self._after = self._after_outer_step = self._read()
         self._pending = [self._after]  # alternately after an update and before the next
-        self._parts: dict[int, Tensor] = {}  # by index, the samples of the parameters that partial updates changed
+        self._parts: dict[Moment, dict[int, Tensor]] = {}  # the samples around partial updates, by parameter
         self._unchecked: list[Sample] = []  # pairs of tensors that differ if there was an edit between them
         self._comparisons: list[Callable[[], Tensor]] = []  # each waits for whether a further pair differs
         self._outer_step: list[Sample] = []  # four consecutive samples, with the last outer step in the middle
@@ -102,25 +104,27 @@ class WeightOverwriteDetector:
         if self._parts:
             self.after_update()
         if len(self._pending) % 2 and self._parameters:
-            now = self._sample() if self._may_be_edited else self._after
-            self._pending.append(now)
-            if isinstance(now, bytes):
-                self._edited |= now != self._after
-            elif self._compares_early and now.is_cuda and now is not self._after:
-                self._comparisons.append(fetched(now.ne(cast(Tensor, self._after)).any()))
-            elif len(self._unchecked) > self._most_pending:
-                self._edited = True
-            elif now is not self._after:  # comparing tensors now would wait for a GPU
-                self._unchecked += [self._after, now]
-            self._outer_step += [now] if len(self._outer_step) == 3 else []
+            self._record_edits(self._sample() if self._may_be_edited else self._after)
 
-    def after_partial_update(self, parameters: Iterable[Tensor]) -> None:
-        """Sample only the parameters that a part of an update has changed. Their later changes are edits."""
+    def _record_edits(self, now: Sample) -> None:
+        self._pending.append(now)
+        if isinstance(now, bytes):
+            self._edited |= now != self._after
+        elif self._compares_early and now.is_cuda and now is not self._after:
+            self._comparisons.append(fetched(now.ne(cast(Tensor, self._after)).any()))
+        elif len(self._unchecked) > self._most_pending:
+            self._edited = True
+        elif now is not self._after:  # comparing tensors now would wait for a GPU
+            self._unchecked += [self._after, now]
+        self._outer_step += [now] if len(self._outer_step) == 3 else []
+
+    def sample_part(self, moment: Moment, parameters: Iterable[Tensor]) -> None:
+        """Sample only the parameters of one part of an update. Their changes before and after that part are edits."""
         for p in parameters:
-            if (index := self._indices.get(id(p))) is not None:
-                if _address(p) != self._addresses[index]:  # the step has assigned ``p.data``
+            if (index := self._indices.get(id(p))) is not None and index not in self._parts.get(moment, ()):
+                if _address(p) != self._addresses[index]:  # ``p.data`` was assigned
                     self._sample()
-                self._parts[index] = self._views[index].clone()
+                self._parts.setdefault(moment, {})[index] = self._views[index].clone()
 
     def after_update(self, outer_step: bool = False) -> None:
         """Record the update that has just been made.
@@ -131,7 +135,7 @@ class WeightOverwriteDetector:
         if self._merges_updates:
             self._merged_outer_step |= outer_step
         elif self._parameters:
-            now = self._with_parts() if self._parts else self._sample()
+            now = self._join_parts() if self._parts else self._sample()
             self._pending += [self._after, now] if len(self._pending) % 2 else [now]
             if outer_step or len(self._outer_step) == 3:
                 self._outer_step = [self._after, self._pending[-2], now] if outer_step else []
@@ -229,9 +233,16 @@ class WeightOverwriteDetector:
                 self._watch(self._parameters)
         return self._read()
 
-    def _with_parts(self) -> Sample:
-        """Return the last sample, with the parts that have been updated since in their places."""
-        last, parts, self._parts = self._pending[-1], self._parts, {}
+    def _join_parts(self) -> Sample:
+        """Record the edits between the parts of an update, and return the sample after all of them."""
+        if len(self._pending) % 2 == 0:  # the edits since that sample are a further round, after an empty update
+            self._after = self._pending[-1]
+            self._pending.append(self._after)
+        self._record_edits(self._last_sample_with(self._parts.pop("before", {})))
+        return self._last_sample_with(self._parts.pop("after", {}))
+
+    def _last_sample_with(self, parts: dict[int, Tensor]) -> Sample:
+        last = self._pending[-1]
         values = self._stack([last])[0] if isinstance(last, bytes) else last.clone()
         pieces = values.split([*map(len, self._views)])
         copy_each([pieces[index] for index in parts], [*parts.values()])

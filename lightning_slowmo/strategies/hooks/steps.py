@@ -101,12 +101,12 @@ class StepHooks(HoldsEngines):
         """Tell the engine that an optimizer is about to step."""
         self.engine.before_step(optimizer)
 
-    def _before_update(self, after_closure: Callable[..., None], *args: Any) -> None:
+    def _before_update(self, after_closure: Callable[..., None], module: Any, optimizer: Optimizer) -> None:
         """Run the last hooks before an optimizer changes the weights, then look for weights that were overwritten."""
-        after_closure(*args)
+        after_closure(module, optimizer)
         if self._skipping:
             self._skipping.before_update()
-        self.engine.before_update()
+        self.engine.before_update(optimizer)
 
     def _directly_stepped(self, optimizer: Optimizer) -> Optimizer | None:
         """Return the optimizer for which a step outside the strategy counts, such as SAM for its base, or None."""
@@ -133,7 +133,7 @@ class StepHooks(HoldsEngines):
                 self._skipping.before_update()
             self._before_step(step[0])
             self.engine.prepare_step(step[0])
-            self.engine.before_update()
+            self.engine.before_update(step[0])
 
     def _after_direct_step(self, optimizer: Optimizer, *_: Any) -> None:
         """Count an optimizer step that bypassed the strategy."""
