@@ -260,8 +260,8 @@ CHOCO = Rehearsal(
         "choco/all_reduce": Row(1.6, 300, FLOAT * 300 * ALL_REDUCE),
         "choco/random_50": compressed(1.6, 300, 300 * RING * 0.5 * FLOAT),
         "choco/random_10": compressed(1.6, 300, 300 * RING * 0.1 * FLOAT),
-        # 1 % of each tensor, rounded up, is 100 of the 9,738 parameters. Each of two parameter groups adds a seed.
-        "choco/random_1": Row(1.6, 300, 300 * RING * (100 * FLOAT + 2 * 64) / 9738),
+        # 1 % of each tensor, rounded up, is 100 of the 9,738 parameters. A message adds a seed.
+        "choco/random_1": Row(1.6, 300, 300 * RING * (100 * FLOAT + 64) / 9738),
         # An index takes 2 + log2(1 / fraction) bits, or all indices take a bitmap.
         "choco/top_50": compressed(1.6, 300, 300 * RING * (0.5 * FLOAT + 1)),
         "choco/top_10": compressed(1.6, 300, 300 * RING * 0.1 * (FLOAT + 5.3)),
