@@ -21,7 +21,12 @@ from tests.recipes.data import write_tree
 from tests.recipes.small_runs import configuration, train_here
 from tests.strategies.models import trainer
 
-WITHOUT_US = "import sys; sys.modules.update(lightning_slowmo=None, recipes=None, lightning=None)\n"
+WITHOUT_US = """
+import sys
+
+ours = "lightning_slowmo", "recipes", "lightning"
+sys.modules.update(dict.fromkeys([*ours, *(name for name in sys.modules if name.split(".")[0] in ours)]))
+"""
 
 TORCHVISION = """
 import torch, torchvision
@@ -33,9 +38,8 @@ with torch.no_grad():
 """
 
 FAIRSEQ = """
-import json, pathlib, shutil, torch
+import json, pathlib, shutil
 
-torch.jit.script = lambda function: function
 from fairseq.checkpoint_utils import load_model_ensemble
 from fairseq.models.transformer import TransformerModel
 
@@ -52,8 +56,8 @@ def in_empty_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
-def run_without_us(program):
-    subprocess.run([python(), "-c", WITHOUT_US + program], check=True, timeout=300 * busy())
+def run_without_us(program, first=""):
+    subprocess.run([python(), "-c", first + WITHOUT_US + program], check=True, timeout=300 * busy())
 
 
 def test_the_recipes_modules_are_the_same_under_both_names():
@@ -135,7 +139,7 @@ def test_fairseq_opens_an_exported_model_and_translates_raw_text_as_the_recipe_d
     words += ["optimizer=adam", "optimizer.lr=0.003", "strategy=local_sgd", "trainer.workers=1", "metric=test/bleu"]
     train_here(tmp_path / "run", *words, "trainer.max_epochs=40", "callbacks=weights")
     main(["run", "--export", "exported"])
-    run_without_us(FAIRSEQ)
+    run_without_us(FAIRSEQ, first="import lightning_slowmo.recipes.translation")  # as the manual says
 
     model, (_, data) = load_model("run"), job.build(configuration(tmp_path, ["trainer=simulated", *words]))
     data.setup("test")
