@@ -219,7 +219,7 @@ class PushSum(GossipRuntime):
                 self._early_bytes[members] = self.workers.sent - before
 
     def _take_early(self, members: tuple[Tensor, ...]) -> Callable[[], Tensor]:
-        self.workers._count_as_payload(self._early_bytes.pop(members))
+        self.workers.payload += self._early_bytes.pop(members)  # they were overhead until they were used
         return self._early.pop(members)
 
     def _z(self, bucket: Bucket) -> Bucket:

@@ -223,7 +223,8 @@ class CheckpointTracker:
         rows = tracked["saved"]
         inherited = [(Path(text), _Saved(name, seen, had, inherited=True)) for text, name, seen, had in rows]
         _, resumed = inherited[-1]
-        if (file := on_disk(path)) and _has_worker_files_above(file, resumed.name):
+        file = on_disk(path)
+        if file and any(resumed.name in names_of_worker_files(folder).values() for folder in file.absolute().parents):
             resumed.look_at(file)  # it may have been renamed, or moved into a subfolder
         known = {saved.name for saved in self._saved.values()}
         self._saved = {other: saved for other, saved in inherited if saved.name not in known} | self._saved
@@ -272,7 +273,7 @@ class CheckpointTracker:
         for folder, names in by_folder.items():
             leftovers += self._survey(folder, names, being_written, cleanup, missing)
         for path, saved in self._saved.items():
-            if path != saving and path not in being_written and is_absent(path) and _lacks_worker_folder(path):
+            if path not in (saving, *being_written) and is_absent(path) and is_absent(Path(worker_folder(path))):
                 missing.with_folder[path] = saved.name
         leftovers += self._give_up_if_many(missing.vanished, only_inherited=True)
         leftovers += self._give_up_if_many(missing.exported, only_inherited=True)
@@ -365,14 +366,6 @@ class CheckpointTracker:
         names = {path: saved.name for path, saved in self._saved.items()}
         own = [(change.new, self._saved.pop(change.old)) for change in changes if names.get(change.old) == change.name]
         self._saved |= {new: replace(saved, seen=True) for new, saved in own if new}
-
-
-def _has_worker_files_above(path: Path, name: str) -> bool:
-    return any(name in names_of_worker_files(folder).values() for folder in path.absolute().parents)
-
-
-def _lacks_worker_folder(path: Path) -> bool:
-    return is_absent(Path(worker_folder(path)))
 
 
 def _is_original(path: Path, name: str) -> bool:

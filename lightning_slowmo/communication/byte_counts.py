@@ -47,10 +47,6 @@ class ByteCounts:
         with temporarily(self, _counting=False):
             yield
 
-    def _count_as_payload(self, volume: int) -> None:
-        """Add bytes to :attr:`payload` that were sent as :meth:`overhead`, before it was known that they are used."""
-        self.payload += volume
-
     def _count(self, sent: int, received: int, control: bool) -> None:
         """Count a collective for all processes of this worker. Within a node, which has no control group, it is 0."""
         processes = 1 if control else self.processes // self.size  # control messages enter and leave a node once

@@ -274,10 +274,8 @@ class Bins(Compressor):
         check("reach", self.reach, self.reach > 0, "a number above 0")
 
     def _layout(self, segments: Sequence[int], dtype: torch.dtype) -> Layout:
-        return [
-            (compute_dtype(dtype), len(segments) << self.bits),
-            (torch.uint8, packed_bytes(sum(segments), self.bits)),
-        ]
+        means = len(segments) << self.bits
+        return [(compute_dtype(dtype), means), (torch.uint8, packed_bytes(sum(segments), self.bits))]
 
     def _encode(self, x: Tensor, segments: Sequence[int], seed: int | None) -> Sequence[Tensor]:
         b, x, d = 2**self.bits, x.double(), on_device(tuple(segments), x.device)

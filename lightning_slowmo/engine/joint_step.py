@@ -35,10 +35,10 @@ class JointStep:
         """Record a runtime's step, and return whether the joint step is complete."""
         runtimes = self._replica.runtimes
         self.stepped.add(index)
-        if len(runtimes) <= FEW_OPTIMIZERS or any(map(_completes_step, runtimes[index].with_bases())):
+        if len(runtimes) <= FEW_OPTIMIZERS:
             return True
         self._replica.overwrites.sample_part("after", runtimes[index].synced)
-        return len(self.stepped) == len(runtimes)
+        return len(self.stepped) == len(runtimes) or any(map(_completes_step, runtimes[index].with_bases()))
 
     def end(self) -> list[int]:
         """Return the indices of the runtimes that have stepped, and forget them."""

@@ -165,11 +165,8 @@ def log_first_line(
 def piece_numel(parameters: Sequence[Tensor]) -> int:
     """Return the most elements that are all-reduced with one message to each owner."""
     fewest, most = PIECE_LIMITS[_device_of(parameters).type]
-    return min(max(sum(_local_numel(p) for p in parameters) // PIECES, fewest), most)
-
-
-def _local_numel(p: Tensor) -> int:
-    return local_tensor(p).numel() // (1 + p.is_complex())
+    numel = sum(local_tensor(p).numel() // (1 + p.is_complex()) for p in parameters)
+    return min(max(numel // PIECES, fewest), most)
 
 
 def _device_of(parameters: Sequence[Tensor]) -> torch.device:

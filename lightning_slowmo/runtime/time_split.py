@@ -26,14 +26,7 @@ FEWEST_STEPS, FEWEST_SECONDS = 24, 10.0
 
 
 class Interval(NamedTuple):
-    """One process's measurements.
-
-    Attributes:
-        steps: its steps.
-        computing: the seconds for which it has not waited.
-        waiting: the other seconds.
-        sent: the bytes that its worker has sent.
-    """
+    """One process's steps, its seconds of waiting and all others, and the bytes that its worker has sent."""
 
     steps: int = 0
     computing: float = 0.0
@@ -77,7 +70,7 @@ class TimeSplit:
     """Adds up the intervals of a run, and logs where the time goes.
 
     Attributes:
-        logs: see above; a loop may turn it off.
+        logs: whether this process logs the explanations.
         places: the rank and the host of each process that is measured.
     """
 

@@ -140,7 +140,7 @@ def _shows_training(samples: list[Sample]) -> bool:
     parameters = [p for p in first if all(p in each and each[p].shape == first[p].shape for each in samples)]
     if not parameters:
         return False
-    histories = [torch.stack([_as_floats(each[p]) for each in samples]) for p in parameters]
+    histories = [torch.stack([each[p].cpu() for each in samples]).double().nan_to_num(0, 0, 0) for p in parameters]
     changed = sum(not torch.equal(history[0], history[-1]) for history in histories)
     rows = torch.cat(histories, dim=1)
     moves, distance = rows[-MOVES - 1 :].diff(dim=0).norm(dim=1), (rows[-1] - rows[0]).norm()
@@ -153,8 +153,3 @@ def _returns(rows: Tensor, rounding: float) -> bool:
     """Return whether the weights have left the values of any row, and have come back to them in a later one."""
     is_equal = (rows[:, None] - rows).norm(dim=2) <= rounding
     return bool((is_equal[:, 1:] & ~is_equal[:, :-1]).triu().any())
-
-
-def _as_floats(x: Tensor) -> Tensor:
-    """Return the elements on the CPU, with 0 for those that are not finite."""
-    return x.cpu().double().nan_to_num(0.0, 0.0, 0.0)

@@ -23,8 +23,6 @@ MAX_PENDING, MAX_PENDING_NUMEL = 64, 2**21
 Sample = Tensor | bytes
 """The watched elements. For float32 on a CPU they are bytes, which take a third of the time to copy and compare."""
 
-type Moment = Literal["before", "after"]
-
 
 class WeightOverwriteDetector:
     """Distinguishes overwritten weights, which reset the outer optimizer, from small edits such as clamping.
@@ -78,7 +76,7 @@ class WeightOverwriteDetector:
         self._most_pending = min(MAX_PENDING, MAX_PENDING_NUMEL // max(1, len(self._owners)))
         self._after = self._after_outer_step = self._read()
         self._pending = [self._after]  # alternately after an update and before the next
-        self._parts: dict[Moment, dict[int, Tensor]] = {}  # the samples around partial updates, by parameter
+        self._parts: dict[str, dict[int, Tensor]] = {}  # the samples around partial updates, by parameter
         self._unchecked: list[Sample] = []  # pairs of tensors that differ if there was an edit between them
         self._comparisons: list[Callable[[], Tensor]] = []  # each waits for whether a further pair differs
         self._outer_step: list[Sample] = []  # four consecutive samples, with the last outer step in the middle
@@ -118,7 +116,7 @@ class WeightOverwriteDetector:
             self._unchecked += [self._after, now]
         self._outer_step += [now] if len(self._outer_step) == 3 else []
 
-    def sample_part(self, moment: Moment, parameters: Iterable[Tensor]) -> None:
+    def sample_part(self, moment: Literal["before", "after"], parameters: Iterable[Tensor]) -> None:
         """Sample only the parameters of one part of an update. Their changes before and after that part are edits."""
         for p in parameters:
             if (index := self._indices.get(id(p))) is not None and index not in self._parts.get(moment, ()):
