@@ -21,7 +21,7 @@ def test_ddp_sends_the_model_at_its_start_and_resume_and_lean_at_its_end(network
     words = [*command, *options.split(), "--strategies", "alone", "ddp", "lean"]
     subprocess.run(words, cwd=Path(__file__).parents[2], check=True, timeout=1500)
     runs = grouped(read_rows(tmp_path / "rows.jsonl"), "strategy")
-    copies = {"alone": (0, 0, 0), "ddp": (1, 1, 0), "lean": (0, 0, 2)}
+    copies = {"alone": (0, 0, 0), "ddp": (1, 1, 0), "lean": (0, 0, 2 / 4)}  # two hosts, in 8 bits of 32
     for name, expected in copies.items():
         assert len(runs[name]) == 3
         for row in runs[name]:
