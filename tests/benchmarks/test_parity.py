@@ -16,7 +16,7 @@ QUICK = "fairscale_slowmo_sgp", "fairseq_slowmo"
 
 def measured(name, **options):
     if missing := COMPARISONS[name].missing_packages():
-        pytest.skip(f"{missing[0]} is not installed: make setup")
+        pytest.skip(f"{missing[0]} is not installed")
     return measure(name, **options)
 
 
