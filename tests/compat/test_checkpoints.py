@@ -7,7 +7,6 @@ import warnings
 from contextlib import nullcontext
 from pathlib import Path
 from unittest import mock
-from unittest.mock import patch
 
 import lightning as L
 import pytest
@@ -16,7 +15,6 @@ from packaging.version import Version
 from torch.distributed.tensor import DTensor
 from torch.utils._pytree import tree_map_only
 
-from lightning_slowmo.algorithms.lean.loop import LeanLoop
 from lightning_slowmo.algorithms.sensed_sgd import SensedSGD, sensing_for, to_blocks
 from lightning_slowmo.algorithms.slowmo import SlowMoLoop
 from lightning_slowmo.engine.migrations.files import FORMAT
@@ -25,6 +23,7 @@ from lightning_slowmo.engine.migrations.shards import joined_states
 from lightning_slowmo.runtime.base import Runtime
 from tests.compat import runs
 from tests.compat.archives import VERSIONS, archive
+from tests.compat.earlier_rules import lean_as_in
 from tests.elastic.servers import rendezvous
 from tests.harness import run_trainers
 
@@ -92,9 +91,7 @@ def resume(folder, version, case, **options):
     """Resume a checkpoint, which must not fall back to the averaged model, and return the results of the fit."""
     if "quantized" in case and Version(version) < Version("0.18"):
         options["bits"] = 4  # these versions store no precision, and a new run gives the table 8 bits
-    exact_end = patch.object(LeanLoop, "load_final_average", LeanLoop.mean)  # as up to 0.18, to compare every digit
-    end = exact_end if Version(version) < Version("0.19") else nullcontext()
-    with warnings.catch_warnings(record=True) as caught, with_the_rate_of(version), end:
+    with warnings.catch_warnings(record=True) as caught, with_the_rate_of(version), lean_as_in(version):
         warnings.simplefilter("always")
         resumed = runs.fit(case, resume=f"{folder}/{case}.ckpt", **options)
     assert not [str(w.message) for w in caught if re.search(FALLBACK, str(w.message))]
