@@ -28,9 +28,11 @@ def main(strategy: str, folder: str) -> None:
     if fitting.is_global_zero:
         report = fitting.strategy.report
         assert report is not None
+        times = dict.fromkeys(("seconds", "computing_seconds", "rank_wait_seconds", "link_wait_seconds", "link_rate"))
+        assert all(vars(report)[name] is not None for name in times)
         assert report.seconds > 0
         Path(folder, "afterwards.json").write_text(json.dumps(numbers(module)))
-        Path(folder, "report.json").write_text(json.dumps(vars(report) | {"seconds": 0}))
+        Path(folder, "report.json").write_text(json.dumps(vars(report) | times))
 
 
 if __name__ == "__main__":
