@@ -22,8 +22,8 @@ from lightning_slowmo.quantized.hook_transport import CollectivePeers, Transport
 from lightning_slowmo.quantized.pipeline import Stages
 from lightning_slowmo.runtime.time_split import Interval, TimeSplit
 
-PASSES = 4
-"""The passes of one exchange."""
+FEW_PASSES, PASSES, SHORT_RUN = 4, 10, 200
+"""The passes of one exchange, which are few in a short run, because those after the last exchange go unreported."""
 
 ROW = np.dtype([("computing", "f4", PASSES), ("in_flight", "f4", PASSES), ("rank", "i4"), ("host", "S60")])
 """One process's message, of a multiple of 16 bytes. NaN stands for a pass that has not been measured."""
@@ -48,7 +48,7 @@ class PassTimer:
         self._transport, self._largest_node, self._split = transport, largest_node, split
         self._passes: deque[Pass] = deque()
         self._previous_end: Any = None
-        self._sent = 0
+        self._sent = self._measured = 0
         self._exchanges: deque[tuple[list[Interval], list[Callable[[], Tensor]]]] = deque()
 
     def begin_pass(self) -> None:
@@ -58,10 +58,12 @@ class PassTimer:
             self._passes[-1].end, self._passes[-1].sent = transport.finished, transport.sent - self._sent
         self._sent = transport.sent
         self.read(keep=transport.lags)
-        if len(self._passes) == PASSES * (1 + transport.lags):
-            own, in_flight = zip(*(self._measure(self._passes.popleft()) for _ in range(PASSES)), strict=True)
-            row = [each.computing for each in own], in_flight, dist.get_rank(), socket.gethostname().encode()
-            message = torch.frombuffer(bytearray(np.array([row], ROW).tobytes()), dtype=torch.uint8)
+        count = FEW_PASSES if self._measured < SHORT_RUN else PASSES
+        if len(self._passes) == count + FEW_PASSES * transport.lags:
+            own, in_flight = zip(*(self._measure(self._passes.popleft()) for _ in range(count)), strict=True)
+            row = np.array([(np.nan, np.nan, dist.get_rank(), socket.gethostname().encode())], ROW)
+            row["computing"][0, :count], row["in_flight"][0, :count] = [each.computing for each in own], in_flight
+            message, self._measured = torch.from_numpy(row.view(np.uint8)), self._measured + count
             self._exchanges.append(([*own], arrived := list[Callable[[], Tensor]]()))
             transport.launch([partial(self._gather, message, arrived)], message)
         self._passes.append(Pass())
@@ -101,7 +103,7 @@ class PassTimer:
                 rows = result().numpy().reshape(-1).view(ROW)
                 rows = rows[rows["host"] != b""]
                 self._split.places = [(row["rank"], row["host"].decode(errors="replace")) for row in rows]
-                for own, computing, in_flight in zip(intervals, rows["computing"].T, rows["in_flight"].T, strict=True):
+                for own, computing, in_flight in zip(intervals, rows["computing"].T, rows["in_flight"].T, strict=False):
                     if np.isfinite(computing).all():
                         self._split.add(own, computing, in_flight)
 

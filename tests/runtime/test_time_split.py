@@ -2,7 +2,9 @@
 
 import logging
 import time
+from dataclasses import replace
 from logging.handlers import BufferingHandler
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -13,6 +15,7 @@ from torch.nn.parallel import DistributedDataParallel
 from lightning_slowmo import SyncReport, Workers, local_steps
 from lightning_slowmo.costs.advice import Setting
 from lightning_slowmo.runtime.time_split import Interval, TimeSplit
+from lightning_slowmo.strategies.fit.sync_log import hook_metrics
 from tests.harness import run
 from tests.on_workers import simulate
 
@@ -87,6 +90,25 @@ def test_what_is_not_measured_is_none():
     for report in [*simulated, train("slowmo", 13, workers=Workers())]:
         assert report.computing_seconds is report.rank_wait_seconds is report.link_wait_seconds is None
         assert "sync/link_rate" not in report.metrics()
+
+
+def test_an_entry_for_which_no_times_have_arrived_logs_none():
+    logged = split_of([(1, 1)], link=0).added_to(SyncReport(10, seconds=0.0))
+    assert hook_metrics(logged, SyncReport())["sync/link_wait_seconds"] == 0
+    later = hook_metrics(replace(logged, bytes_sent=30), logged)
+    assert (later["sync/bytes_sent"], [name for name in later if "seconds" in name]) == (20, [])
+
+
+def count_measured_passes(rank):
+    for steps, expected in (14, 11), (215, 209):  # the first pass has no start, and the last ones are not exchanged
+        with patch.object(TimeSplit, "add", autospec=True, side_effect=TimeSplit.add) as add:
+            train("quantized", steps)
+        assert add.call_count == expected
+
+
+@pytest.mark.processes
+def test_quantized_exchanges_its_times_less_often_in_a_long_run_and_loses_none():
+    run(2, count_measured_passes)
 
 
 def with_a_sleeping_rank(rank):

@@ -119,7 +119,9 @@ def hook_metrics(total: SyncReport, logged: SyncReport) -> dict[str, float]:
 
 def _metrics_since(total: SyncReport, logged: SyncReport) -> dict[str, float]:
     before = {name: value for name, value in logged.metrics().items() if name not in NOT_SUMMED}
-    return {name: value - before.get(name, 0.0) for name, value in total.metrics().items()}
+    metrics = {name: value - before.get(name, 0.0) for name, value in total.metrics().items()}
+    is_stale = metrics.get("sync/computing_seconds") == 0  # the times of these steps have yet to arrive
+    return {name: value for name, value in metrics.items() if not (is_stale and "seconds" in name and value == 0)}
 
 
 def describe_syncs(engine: Engine, ddp_bytes: float, seconds: float) -> str:
