@@ -35,20 +35,16 @@ def gather_gradient_summary(workers: Workers, digest: int, norm: float = 0.0) ->
         SyncError: on all workers, if some take a step while others wait at a barrier.
     """
     rows = wait_for(workers.gather_numbers(torch.tensor([digest, norm], dtype=torch.float64)))
-    order = _MEETING, NO_STEP, 0, _STEPPED
-    _require_equal_progress(workers, [order.index(min(place, 0)) for place, _ in rows.tolist()])
-    return rows
-
-
-def _require_equal_progress(workers: Workers, progress: Sequence[float]) -> None:
-    """Raise SyncError unless all processes have come equally far."""
-    if min(progress) < (furthest := max(progress)):
-        behind = ", ".join(str(rank) for rank, each in enumerate(progress) if each != furthest)
+    places = [min(each, 0) for each, _ in rows.tolist()]
+    if len(set(places)) > 1:
+        furthest = next(place for place in (_STEPPED, 0, NO_STEP) if place in places)
+        behind = ", ".join(str(rank) for rank, place in enumerate(places) if place != furthest)
         raise SyncError(
             f"Rank {behind} has taken fewer steps than the others, but this algorithm exchanges gradients at every "
             f"step, and step {workers._step + 1} is next on this rank. Give all workers the same number of batches, or "
             f"use local steps, such as 'slowmo'. {SKIP_IDIOM}"
         )
+    return rows
 
 
 def chosen_anywhere(

@@ -3,13 +3,14 @@
 The work on the whole model, and the sync, then take place once per batch and not once per optimizer. A joint step ends
 when every optimizer has stepped, or else before one steps again, before the next batch, or at a barrier. That depends
 on counts alone, so it is the same on all ranks that take the same steps.
+
+Algorithms that exchange gradients take no joint step. Their ranks cannot join a sync from a collective of the user's,
+which they would have to if one rank alone ran a forward pass before it. APMSqueeze's sync would also undo later edits.
 """
 
 from torch.optim import Optimizer
 
-from lightning_slowmo.algorithms.all_reduce import AveragedGradients
 from lightning_slowmo.engine.replica import Replica
-from lightning_slowmo.runtime.base import Runtime
 
 FEW_OPTIMIZERS = 8
 """Up to this many each sync right after their step, because loops such as a GAN's use the result within the batch."""
@@ -32,21 +33,16 @@ class JointStep:
         return self.stepped.isdisjoint(self._replica.ownership.route(optimizer))
 
     def add(self, index: int) -> bool:
-        """Record a runtime's step, and return whether the joint step is complete."""
-        runtimes = self._replica.runtimes
+        """Record a runtime's step, and return whether the joint step is complete. In lockstep, each step is one."""
+        replica, count = self._replica, len(self._replica.runtimes)
+        is_part = self.stepped or (count > FEW_OPTIMIZERS and not any(r.in_lockstep for r in replica.all_runtimes()))
         self.stepped.add(index)
-        if len(runtimes) <= FEW_OPTIMIZERS:
-            return True
-        self._replica.overwrites.sample_part("after", runtimes[index].synced)
-        return len(self.stepped) == len(runtimes) or any(map(_completes_step, runtimes[index].with_bases()))
+        if is_part:
+            replica.overwrites.sample_part("after", replica.runtimes[index].synced)
+        return not is_part or len(self.stepped) == count
 
     def end(self) -> list[int]:
         """Return the indices of the runtimes that have stepped, and forget them."""
         stepped, self.stepped = sorted(self.stepped), set()
         self._replica.overwrites.after_update()
         return stepped
-
-
-def _completes_step(runtime: Runtime) -> bool:
-    """Return whether a runtime's sync is the second half of its step, and so cannot wait, as with APMSqueeze."""
-    return runtime.in_lockstep and not isinstance(runtime, AveragedGradients)

@@ -15,16 +15,13 @@ from lightning_slowmo import (
     APMSqueeze,
     Engine,
     LocalSGD,
-    PostLocal,
     SimulatedStrategy,
     SlowMo,
-    SyncError,
     Workers,
     local_steps,
 )
 from lightning_slowmo.attributes import temporarily
 from lightning_slowmo.engine import joint_step
-from lightning_slowmo.engine.skipped_steps import SkippedSteps
 from tests.engine.small_loop import equal
 from tests.on_workers import on_workers, simulate, timeout
 from tests.strategies.models import trainer
@@ -34,8 +31,6 @@ ALGORITHMS = {
     "streaming": SlowMo(sync_every=4, overlap=1, fragments=2),
     "lean": "lean",
     "sgp": "sgp",
-    "allreduce": "allreduce",
-    "post-local": SlowMo(sync_every=PostLocal(4, 3)),
 }
 LOOPS = "plain", "overwritten", "idle and overwritten", "idle and overwritten in float64", "idle and validated"
 LOOPS += "loaded between two steps", "loaded between two steps in float64"
@@ -119,7 +114,7 @@ def test_four_times_the_optimizers_take_at_most_four_times_the_calls(name):
 
         with local_steps(net, optimizers, ALGORITHMS[name], Workers()):
             for step in range(STEPS):
-                sys.setprofile(note if step > 7 else None)  # after the first sync, which probes the optimizers
+                sys.setprofile(note if step > 5 else None)
                 loss_of(net, 0, step).backward()
                 for optimizer in optimizers:
                     optimizer.step()
@@ -160,18 +155,6 @@ def test_a_rank_may_skip_some_of_the_steps_before_a_collective(workers, name):
     assert {runtime.steps for runtime in steps.engine.runtimes} == {STEPS}
 
 
-@on_workers(2)
-def test_averaged_gradients_give_the_weights_of_ddp(workers):
-    net = network()
-    wrapper, optimizer = nn.parallel.DistributedDataParallel(net), torch.optim.Adam(net.parameters(), 0.01)
-    for step in range(1, STEPS + 1):
-        x = batch(workers.rank, step)
-        (wrapper(x) - x).square().mean().backward()
-        optimizer.step()
-        optimizer.zero_grad()
-    assert torch.equal(train(workers, "allreduce", "plain")[0], weights(net))
-
-
 @on_workers(4, each=["slowmo", "lean"])
 def test_a_model_that_is_sharded_within_each_worker_takes_joint_steps(workers, name):
     mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("worker", "shard"))["shard"]
@@ -194,21 +177,20 @@ def test_a_model_that_is_sharded_within_each_worker_takes_joint_steps(workers, n
     assert equal(workers, joint)
 
 
-def test_a_rank_that_leaves_out_a_step_with_averaged_gradients_is_named_in_that_batch():
-    def skip(workers):
-        net = network()
-        optimizers = [torch.optim.SGD([p], 0.1) for p in net.parameters()]
-        engine = Engine("allreduce", optimizers, workers, net)
-        SkippedSteps(engine)
-        loss_of(net, workers.rank, 0).backward()
-        engine.after_backward()
-        for index in range(len(optimizers) - 1 - workers.rank):
-            optimizers[index].step()
-            engine.after_step(index)
-        with pytest.raises(SyncError, match="Rank 1 has taken fewer steps"):
-            engine.before_batch()
-
-    simulate(2, skip)
+@on_workers(2, each=["slowmo", "sgp", "allreduce"])
+def test_one_rank_alone_may_run_a_forward_pass_before_a_collective_while_an_optimizer_is_idle(workers, name):
+    net = network()
+    optimizers = [torch.optim.Adam([p], 0.01) for p in net.parameters()]
+    with local_steps(net, optimizers, ALGORITHMS.get(name, name), workers):
+        for step in range(STEPS):
+            loss_of(net, workers.rank, step).backward()
+            for optimizer in optimizers[step % 2 :]:
+                optimizer.step()
+            net.zero_grad()
+            if workers.rank == 0:
+                loss_of(net, 0, 0)
+            torch.distributed.barrier()
+    assert equal(workers, weights(net))
 
 
 def test_apmsqueeze_completes_each_step_at_once_and_so_keeps_later_edits(monkeypatch):
@@ -244,7 +226,7 @@ def fit(name, epochs, save=None, **resume):
     return weights(module)
 
 
-@pytest.mark.parametrize("name", ["slowmo", "lean", "allreduce", "post-local"])
+@pytest.mark.parametrize("name", ["slowmo", "lean"])
 def test_the_trainer_syncs_at_the_end_of_a_batch_and_resumes_exactly(name, tmp_path, monkeypatch):
     whole = fit(name, 3, save=tmp_path / "first.ckpt")
     assert torch.equal(fit(name, 3, ckpt_path=tmp_path / "first.ckpt"), whole)

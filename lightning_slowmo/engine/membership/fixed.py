@@ -26,7 +26,6 @@ from lightning_slowmo.algorithms.all_reduce import (
     NO_STEP,
     AveragedGradients,
     GradientExchange,
-    _require_equal_progress,
     gather_gradient_summary,
 )
 from lightning_slowmo.communication.buckets import wait_for
@@ -261,8 +260,6 @@ class FixedMembership(Membership):
 
     def _read_current(self, gathered: Gathered) -> None:
         """Collective: catch up with the other workers, after the control all-gather for which this one has waited."""
-        exchanging = [isinstance(runtime, GradientExchange) for runtime in self.replica.all_runtimes()]
-        _require_equal_progress(self.workers, (gathered["counts"][:, ::3] @ exchanging).tolist())  # within joint steps
         self._merge_progress(gathered)
         if "buffer_sync" in gathered.anywhere:  # this worker has run out of batches
             self._launch_buffer_sync()
