@@ -87,7 +87,10 @@ def _log_checkpoints(logger: Any, callback: Any) -> None:
 
 
 def finish(run: Any, exit_code: int) -> None:
-    """Finish a run. If the server has missed logs of it, print the command that uploads them."""
+    """Finish a run. If the server has missed logs of it, print the command that uploads them.
+
+    That command cannot skip the rows that did arrive, and sends them again with the same steps.
+    """
     import wandb
 
     if not isinstance(run, wandb.Run) or run.disabled:  # ranks other than 0 have Lightning's dummy

@@ -146,8 +146,13 @@ def test_a_server_that_fails_during_or_after_training_gets_the_run_later(fault, 
     monkeypatch.setattr(ImageClassifier, hook, fail)
     output = train(tmp_path, 2, *([SHORT_END] if fault in ("unavailable", "silent") else []))
     assert len(UPLOAD.findall(output)) == 1
+    (run,) = server.runs.values()
+    arrived = run.rows(HISTORY)  # how many have got through before the fault is a matter of timing
     upload(server, output)
     (name,) = server.runs.keys() - server.deleted
+    if fault != "deleted":  # `wandb sync` appends the whole log, in which those rows have their first steps
+        assert run.rows(HISTORY)[: 2 * len(arrived)] == 2 * arrived
+        run.files[HISTORY] = {line: row for line, row in run.files[HISTORY].items() if line >= len(arrived)}
     assert_complete(server.runs[name], tmp_path)
 
 
