@@ -9,7 +9,7 @@ Messages and bytes are the rendezvous server's traffic per sync in both directio
 import argparse
 import logging
 import subprocess
-import sys
+import sysconfig
 import time
 from pathlib import Path
 from typing import Any
@@ -84,7 +84,7 @@ def train(rank: int, port: int, server: int, workers: int, syncs: int) -> Any:
 def measure(workers: int, syncs: int) -> tuple[float, ...]:
     """Return per sync the CPU seconds of a worker and of the server, messages and bytes; and the server's memory."""
     port, alone = free_port(), {"WORLD_SIZE": "1"}
-    command = [str(Path(sys.executable).with_name("slowmo-rendezvous")), str(port), "--bind", "127.0.0.1"]
+    command = [str(Path(sysconfig.get_path("scripts"), "slowmo-rendezvous")), str(port), "--bind", "127.0.0.1"]
     server = subprocess.Popen(command, stdout=subprocess.DEVNULL)
     try:
         costs = run_trainers(workers, train, port, server.pid, workers, syncs, environment=alone, limit=600)
