@@ -142,7 +142,7 @@ def test_a_parameter_without_gradients_costs_no_bytes(name, kind):
     assert simulate(2, lambda workers: sent(workers, 4)) == simulate(2, lambda workers: sent(workers, 10_000))
 
 
-@taking_turns(2, each=[LocalSGD(4), SlowMo(sync_every=4), Lean(), SIMULATED["sgp"]])
+@taking_turns(2, 3, each=[LocalSGD(4), SlowMo(sync_every=4), Lean(), SIMULATED["sgp"]])
 def test_a_frozen_layer_leaves_the_syncs_equal_and_returns_with_its_first_gradient(workers, case):
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 4))

@@ -473,7 +473,7 @@ FAULTS = {
         "if p in left and p in trained",
         "if p in left and p not in trained",
         "tests/engine/test_trained.py::"
-        "test_a_frozen_layer_leaves_the_syncs_equal_and_returns_with_its_first_gradient[case2-2]",
+        "test_a_frozen_layer_leaves_the_syncs_equal_and_returns_with_its_first_gradient[case3-3]",
     ),
     "a_streamed_sync_applies_a_diverged_workers_values": Fault(
         "lightning_slowmo/engine/membership/fixed.py",
