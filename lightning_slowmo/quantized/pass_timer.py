@@ -22,8 +22,11 @@ from lightning_slowmo.quantized.hook_transport import CollectivePeers, Transport
 from lightning_slowmo.quantized.pipeline import Stages
 from lightning_slowmo.runtime.time_split import Interval, TimeSplit
 
-FEW_PASSES, PASSES, SHORT_RUN = 4, 10, 200
-"""The passes of one exchange, which are few in a short run, because those after the last exchange go unreported."""
+FEW_PASSES, PASSES = 4, 10
+"""The passes of one exchange, at first and later. Each exchange costs time, and passes after the last go unreported."""
+
+SHORT_RUN = 200
+"""The number of passes until exchanges become rarer."""
 
 ROW = np.dtype([("computing", "f4", PASSES), ("in_flight", "f4", PASSES), ("rank", "i4"), ("host", "S60")])
 """One process's message, of a multiple of 16 bytes. NaN stands for a pass that has not been measured."""

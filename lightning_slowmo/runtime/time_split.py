@@ -26,7 +26,7 @@ FEWEST_STEPS, FEWEST_SECONDS = 24, 10.0
 
 
 class Interval(NamedTuple):
-    """One process's steps, its seconds of waiting and all others, and the bytes that its worker has sent."""
+    """One process's steps, its seconds of computing and of waiting, and the bytes that its worker has sent."""
 
     steps: int = 0
     computing: float = 0.0

@@ -15,7 +15,7 @@ from torch.nn.parallel import DistributedDataParallel
 from benchmarks.emulated_gpu.device import CARD
 from benchmarks.emulated_gpu.streams import PretendWithStreams, Stream
 from lightning_slowmo import register_quantized_hook
-from lightning_slowmo.quantized import bucket_all_reduce, hook_transport, pipeline
+from lightning_slowmo.quantized import bucket_all_reduce, hook_transport, pass_timer, pipeline
 from lightning_slowmo.quantized.all_reduce import QuantizedAllReduce
 from tests.gpu.nccl import FutureOnStreams, PretendNCCL
 from tests.gpu.reducer import SHAPES, Reducer, draw_on_the_cpu, gradients_of, reference
@@ -60,12 +60,12 @@ def in_many_pieces(rank, nodes, left_out=None):
 
 def timed(rank, nodes):
     """Return the report of enough passes to exchange their times, and the races and the host's waits in them."""
-    with PretendWithStreams() as card:
+    with PretendWithStreams() as card, patch.object(pass_timer, "SHORT_RUN", 8):
         model = Reducer([torch.zeros(shape, device=CARD) for shape in SHAPES])
         hook = register_quantized_hook(model, node=nodes[rank], bits=4, error_feedback=False)
         gradients = [g.to(CARD) for g in gradients_of(rank, 0)]
         waits = []
-        for _ in range(18):
+        for _ in range(34):  # an exchange of the later kind is read, too
             model.backward([g.clone() for g in gradients], BUCKETS)
             waits.append(card.waits)
         return hook._report, [*card.races], waits[-1] - waits[1]

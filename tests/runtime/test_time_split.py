@@ -107,7 +107,7 @@ def count_measured_passes(rank):
 
 
 @pytest.mark.processes
-def test_quantized_exchanges_its_times_less_often_in_a_long_run_and_loses_none():
+def test_quantized_exchanges_its_times_less_often_in_a_long_run():
     run(2, count_measured_passes)
 
 

@@ -61,7 +61,8 @@ class Guard:
         """Collective: run :meth:`check` if a runtime's sync in this context is number 1, 2, 4, 8 and so on.
 
         An algorithm that keeps the parameters equal is checked after its sync, which may replace the local step. Under
-        any other, the first of the runtimes with the indices ``due`` checks all of them that have its workers.
+        any other, the first of the runtimes with the indices ``due`` checks all of them that have its workers. An
+        elastic runtime has the sync's workers only during its own turn, and so checks itself.
         """
         afterwards, runtimes = runtime.in_lockstep, self.replica.runtimes
         own = [runtime] if afterwards or runtime.workers is not runtimes[due[0]].workers else []
