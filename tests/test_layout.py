@@ -68,7 +68,7 @@ def test_strategies_change_an_engine_only_through_its_methods():
 
 
 ROOMS = {
-    "lightning_slowmo": "attributes checks colours topology costs communication compression kernels runtime "
+    "lightning_slowmo": "attributes checks colours profiling topology costs communication compression kernels runtime "
     "quantized algorithms presets engine checkpoints elastic strategies pl commands compare plan recipes",
     "recipes": "configuration storage tracking training launching images text translation report reproduce "
     "tune evaluation evaluate train",

@@ -32,7 +32,7 @@ from lightning_slowmo import Quantized
 from lightning_slowmo.kernels import SWITCH
 from lightning_slowmo.quantized.all_reduce import QuantizedAllReduce
 from lightning_slowmo.quantized.bucket_all_reduce import piece_numel
-from lightning_slowmo.quantized.ddp_hook import bucket_cap_mb
+from lightning_slowmo.quantized.ddp_hook import bucket_options
 from lightning_slowmo.quantized.kernels.groups import GROUP
 from lightning_slowmo.quantized.kernels.piece import Span
 from lightning_slowmo.quantized.kernels.triton_piece import TritonPiece
@@ -133,7 +133,8 @@ def pieces_of(name: str, kind: str) -> tuple[Any, list[list[Span]]]:
     shapes = [p.detach() for p in model.parameters()][::-1]
     parameters = [*model.to(CARD).parameters()][::-1]
     all_reduce, pieces = all_reduce_with(kind, parameters), []
-    for members in dist._compute_bucket_assignment_by_size(shapes, [int(bucket_cap_mb(model) * 2**20)])[0]:
+    limits = [int(megabytes * 2**20) for megabytes in bucket_options(model, {})["bucket_cap_mb_list"]]
+    for members in dist._compute_bucket_assignment_by_size(shapes, limits)[0]:
         for part in all_reduce.by_bits(all_reduce.spans(parameters[i] for i in members)):
             pieces += cut(part, piece_numel(parameters))
     return all_reduce, pieces

@@ -25,7 +25,7 @@ from benchmarks.printed_table import printed_table
 from benchmarks.result_rows import add_out_argument, append_row
 from lightning_slowmo import register_quantized_hook
 from lightning_slowmo.kernels import SWITCH
-from lightning_slowmo.quantized.ddp_hook import bucket_cap_mb
+from lightning_slowmo.quantized.ddp_hook import bucket_options
 
 VARIANTS = "ddp", "float16 hook", "quantized", "quantized, plain"
 WARM_UP_STEPS = 2
@@ -34,7 +34,7 @@ WARM_UP_STEPS = 2
 
 def wrapped(model: torch.nn.Module, variant: str) -> DistributedDataParallel:
     quantized = variant.startswith("quantized")
-    ddp = DistributedDataParallel(model, bucket_cap_mb=bucket_cap_mb(model) if quantized else None)
+    ddp = DistributedDataParallel(model, **bucket_options(model, {}) if quantized else {})
     if quantized:
         os.environ[SWITCH] = "plain" if variant.endswith("plain") else ""
         register_quantized_hook(ddp)

@@ -14,6 +14,7 @@ from collections.abc import Callable, Mapping
 from math import inf, log2
 from typing import Any, Literal, NamedTuple
 
+from lightning_slowmo.costs.bucket_sizes import bucket_numel
 from lightning_slowmo.costs.period_tuner import Timing, choose, sync_interval
 
 EXCHANGES: dict[str, Callable[[int], tuple[float, float]]] = {
@@ -124,9 +125,6 @@ _HOOK_ON_CPU = 2e-3, 10e-9, 0.42
 share of a step that its passes over the parameters take: a step makes such passes too, so a short one shows a fast CPU.
 They are fitted to the step times of three machines in ``recipes/results/speed``."""
 
-_HOOK_BUCKET = {"cpu": (2**15, 2**20), "gpu": (2**20, 2**22)}
-"""The fewest and the most elements at which a bucket of ``quantized`` is closed."""
-
 _PAYLOAD_OF_8_BITS = 66 / 64
 """The bytes per parameter of ``Quantized(bits=8)``: 64 elements share a scale of two bytes."""
 
@@ -223,9 +221,7 @@ def hidden_by_ddp(params: float) -> float:
 
 def hook_buckets(params: float, device: Literal["cpu", "gpu"] = "gpu") -> float:
     """Return the buckets that ``quantized`` all-reduces in a step; a GPU sends them one after another."""
-    fewest, most = _HOOK_BUCKET[device]
-    fewest = max(fewest, int(min(params // 8, 2**17)))  # as in bucket_cap_mb
-    return -(-params // min(max(params / 32, fewest), most))
+    return -(-params // bucket_numel(params, "cuda" if device == "gpu" else "cpu"))
 
 
 def _hook_arguments(params: float, sent: float, workers: int, node_bandwidth: float | None) -> dict[str, Any]:

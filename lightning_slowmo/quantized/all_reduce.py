@@ -9,9 +9,10 @@ from torch import Tensor
 
 from lightning_slowmo.communication.buckets import local_tensor
 from lightning_slowmo.compression.base import seeded_generator
+from lightning_slowmo.profiling import labelled
 from lightning_slowmo.quantized.kernels import cpu_kernels
 from lightning_slowmo.quantized.kernels.groups import GROUP, GroupQuantizer, padded, scatter
-from lightning_slowmo.quantized.kernels.piece import Piece, Placement, Residuals, Span
+from lightning_slowmo.quantized.kernels.piece import Piece, Placement, Residuals, Rounding, Span
 from lightning_slowmo.quantized.kernels.piece_check import checked_kernels
 from lightning_slowmo.quantized.kernels.tiles import TILE_BITS
 from lightning_slowmo.quantized.precision import choose_precision
@@ -162,14 +163,7 @@ class QuantizedAllReduce:
         workers: Peers,
         residuals: dict[Piece, Residuals] | None = None,
     ) -> int:
-        """Collective: overwrite spans of a bucket with their mean over all processes.
-
-        1. The processes of a node reduce-scatter exactly. Each then stands for its node in one shard.
-           The smallest node sets the number of shards, and the further processes of a larger one skip steps 2 and 3.
-        2. Each worker quantizes its shard, and sends one part to each owner.
-        3. Each owner averages its part over the workers, and quantizes the mean.
-        4. The owners all-gather their means, and then the processes of a node all-gather their shards.
-        5. Each process decodes the same bytes, also those of its own part.
+        """Collective: overwrite spans of a bucket with their mean over all processes, as :func:`piece_stages` does.
 
         Args:
             bucket: the gradients as one vector.
@@ -193,10 +187,7 @@ class QuantizedAllReduce:
         workers: Peers,
         residuals: dict[Piece, Residuals] | None = None,
     ) -> Iterator[int]:
-        """Collective: average a piece, and yield the bytes sent before and after the exchanges between workers.
-
-        On a GPU those exchanges run on a stream of their own, so ``sent`` and ``means`` must live until the end.
-        """
+        """Collective: average the spans of one piece, in the stages of :func:`piece_stages`."""
         if any(0 < span.width < GROUP for span in spans):  # the groups of an edge are consecutive only in a copy
             views = [span.of(bucket) for span in spans]
             *starts, length = accumulate((span.length for span in spans), initial=0)
@@ -206,21 +197,13 @@ class QuantizedAllReduce:
             scatter(copy, views)
             return
         piece = self._piece(spans, bucket.dtype, node, workers)
-        gradients = _scatter_shards(piece.split(bucket), node) if piece.hierarchical else bucket  # 1.
-        residuals = {} if residuals is None else residuals
-        if self.precision.error_feedback and node.rank < piece.shards and piece not in residuals:
-            residuals[piece] = piece.new_residuals(bucket.device)
-        rounding = residuals.get(piece, words)
-        sent = piece.encode(gradients, rounding) if node.rank < piece.shards else None  # 2.
-        del gradients
-        yield 0
-        if sent is not None:
-            mean = piece.average(workers.all_to_all(sent), rounding)  # 3.
-            means = workers.all_to_all(mean)  # 4. Unlike a ring, this takes one round trip.
-        else:
-            means = bucket.new_empty(piece.workers, piece.message_bytes, dtype=torch.uint8)
-        yield 2 * piece.shards * (piece.workers - 1) * piece.message_bytes
-        piece.decode(_gather_shards(means, node, piece.shards), bucket)  # 5.
+        rounding: Rounding = words
+        if self.precision.error_feedback and node.rank < piece.shards:
+            residuals = {} if residuals is None else residuals
+            if piece not in residuals:
+                residuals[piece] = piece.new_residuals(bucket.device)
+            rounding = residuals[piece]
+        yield from piece_stages(piece, bucket, rounding, node, workers)
 
     def _piece(self, spans: Sequence[Span], dtype: torch.dtype, node: Peers, workers: Peers) -> Piece:
         place = Placement(self._worker_sizes or (node.size,) * workers.size, node.size, node.rank, workers.rank)
@@ -229,6 +212,35 @@ class QuantizedAllReduce:
             quantizer = self._quantizer_of(next((span for span in spans if span.group is not None), spans[0]))
             self._pieces[key] = self._fused.get(dtype, Piece)(spans, dtype, place, quantizer)
         return self._pieces[key]
+
+
+def piece_stages(piece: Piece, bucket: Tensor, rounding: Rounding, node: Peers, workers: Peers) -> Iterator[int]:
+    """Collective: average a piece, and yield the bytes sent before and after the exchanges between workers.
+
+    1. The processes of a node reduce-scatter exactly. Each then stands for its node in one shard.
+       The smallest node sets the number of shards, and the further processes of a larger one skip steps 2 and 3.
+    2. Each worker quantizes its shard, and sends one part to each owner.
+    3. Each owner averages its part over the workers, and quantizes the mean.
+    4. The owners all-gather their means, and then the processes of a node all-gather their shards.
+    5. Each process decodes the same bytes, also those of its own part.
+
+    On a GPU, the exchanges between workers have a stream of their own, so ``sent`` and ``means`` live until the end.
+    """
+    with labelled("encode"):
+        gradients = _scatter_shards(piece.split(bucket), node) if piece.hierarchical else bucket  # 1.
+        sent = piece.encode(gradients, rounding) if node.rank < piece.shards else None  # 2.
+    del gradients
+    yield 0
+    if sent is not None:
+        with labelled("reduce_scatter"):
+            mean = piece.average(workers.all_to_all(sent), rounding)  # 3.
+        with labelled("all_gather"):
+            means = workers.all_to_all(mean)  # 4. Unlike a ring, this takes one round trip.
+    else:
+        means = bucket.new_empty(piece.workers, piece.message_bytes, dtype=torch.uint8)
+    yield 2 * piece.shards * (piece.workers - 1) * piece.message_bytes
+    with labelled("decode"):
+        piece.decode(_gather_shards(means, node, piece.shards), bucket)  # 5.
 
 
 def mean_bits(parameters: Mapping[QuantizedAllReduce, Sequence[Tensor]]) -> float:

@@ -15,6 +15,7 @@ from torch.futures import Future
 from lightning_slowmo.communication.buckets import local_tensor
 from lightning_slowmo.communication.checksums import _digest
 from lightning_slowmo.communication.process_groups import SyncError, this_machine
+from lightning_slowmo.costs.bucket_sizes import PIECE
 from lightning_slowmo.quantized.advice import warn_of_four_bits
 from lightning_slowmo.quantized.all_reduce import QuantizedAllReduce, ResidualStore, mean_bits
 from lightning_slowmo.quantized.hook_transport import ThreadedTransport, Transport
@@ -24,12 +25,6 @@ from lightning_slowmo.quantized.precision import describe, is_elementwise
 from lightning_slowmo.quantized.settings import QuantizedSettings
 from lightning_slowmo.quantized.spans import cut
 from lightning_slowmo.runtime.time_split import TimeSplit
-
-PIECES = 16
-"""The pieces in which a model is all-reduced. The plain kernels need temporary memory of three times a piece."""
-
-PIECE_LIMITS = {"cpu": (2**18, 2**21), "cuda": (2**21, 2**23)}
-"""The fewest and the most elements of a piece, each of which has a fixed cost."""
 
 
 class BucketAllReduce:
@@ -123,7 +118,7 @@ class BucketAllReduce:
         residuals = self.residuals.of(index, parameters)
         jobs = [partial(self._all_reduce._stages, vector, spans, self._words, residuals=residuals) for spans in pieces]
         if self.timer:
-            self.timer.before_launch(len(vector))
+            self.timer.before_launch(vector.numel(), may_be_last=flush)
         future = self._transport.launch(jobs, gradients)
         if flush:
             self.flush()
@@ -164,9 +159,8 @@ def log_first_line(
 
 def piece_numel(parameters: Sequence[Tensor]) -> int:
     """Return the most elements that are all-reduced with one message to each owner."""
-    fewest, most = PIECE_LIMITS[_device_of(parameters).type]
     numel = sum(local_tensor(p).numel() // (1 + p.is_complex()) for p in parameters)
-    return min(max(numel // PIECES, fewest), most)
+    return PIECE[_device_of(parameters).type].of(numel)
 
 
 def _device_of(parameters: Sequence[Tensor]) -> torch.device:
@@ -176,7 +170,7 @@ def _device_of(parameters: Sequence[Tensor]) -> torch.device:
         ValueError: unless that is a CPU or one CUDA GPU.
     """
     device, *others = {p.device for p in parameters}
-    if others or device.type not in PIECE_LIMITS:
+    if others or device.type not in PIECE:
         found = ", ".join(sorted(map(str, [device, *others])))
         raise ValueError(f"The quantized all-reduce needs the model on a CPU or on one CUDA GPU, not on {found}.")
     return device

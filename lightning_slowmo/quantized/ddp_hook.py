@@ -2,7 +2,7 @@
 
 import inspect
 import weakref
-from collections.abc import Collection, Hashable
+from collections.abc import Collection, Hashable, Mapping
 from traceback import walk_stack
 from typing import Any, override
 
@@ -13,32 +13,22 @@ from torch.futures import Future
 from torch.nn import Module
 from torch.nn.parallel import DistributedDataParallel
 
+from lightning_slowmo.costs.bucket_sizes import bucket_numel, gpu_bucket_limits
+from lightning_slowmo.profiling import labelled
 from lightning_slowmo.quantized.accumulation import AccumulationWatch
 from lightning_slowmo.quantized.advice import warn_if_mostly_vectors
-from lightning_slowmo.quantized.bucket_all_reduce import (
-    PIECES,
-    BucketAllReduce,
-    _device_of,
-    log_first_line,
-    piece_numel,
-)
+from lightning_slowmo.quantized.bucket_all_reduce import BucketAllReduce, _device_of, log_first_line
 from lightning_slowmo.quantized.precision import OptimizerWatch
 from lightning_slowmo.quantized.settings import QuantizedSettings
 from lightning_slowmo.quantized.timed_hook import TimedHook
 from lightning_slowmo.runtime.model_tensors import embedding_tables
 from lightning_slowmo.runtime.report import SyncReport
 
-SMALLEST_BUCKET = {"cpu": 2**15, "cuda": 2**20}
-"""The fewest elements at which DDP closes a bucket. Nothing hides the last bucket's all-reduce, so it must be short."""
-
-_WORTHWHILE_BUCKET, _FEWEST_BUCKETS = 2**17, 8
-"""The elements whose kernels take a CPU about as long as a bucket's messages and thread switches do. Buckets grow to
-that size as far as so many remain."""
-
 
 def quantized_all_reduce(hook, bucket):  # type: ignore[no-untyped-def]  # DDP refuses annotations that are strings
     """Launch the all-reduce of a bucket, and return its future."""
-    return hook._launch(bucket)
+    with labelled("quantized_all_reduce"):
+        return hook._launch(bucket)
 
 
 class QuantizedHook(TimedHook):
@@ -194,11 +184,16 @@ def reduced_parameters(module: Module) -> list[Tensor]:
     return [*found.values()]
 
 
-def bucket_cap_mb(module: Module) -> float | None:
-    """Return DDP's bucket size for a model: half a piece, since DDP closes a bucket only when it has exceeded that."""
+def bucket_options(module: Module, given: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the arguments of DDP for the buckets that suit the hook; none if those ``given`` have a size."""
     trained = reduced_parameters(module)
-    if not trained:  # DDP has its own error
-        return None
-    total = sum(p.numel() for p in trained)
-    smallest = max(SMALLEST_BUCKET[_device_of(trained).type], min(total // _FEWEST_BUCKETS, _WORTHWHILE_BUCKET))
-    return max(min(total // PIECES, piece_numel(trained)) // 2, smallest) * trained[0].itemsize / 2**20
+    if given.get("bucket_cap_mb") or given.get("bucket_cap_mb_list") or not trained:  # without any, DDP has an error
+        return {}
+    lengths = [p.numel() for p in trained]
+    megabytes = trained[0].itemsize / 2**20
+    if _device_of(trained).type == "cpu":
+        return {"bucket_cap_mb": bucket_numel(sum(lengths), "cpu") * megabytes}
+    # DDP rebuilds its buckets in the order of the backward pass, unless the used parameters may change.
+    if given.get("static_graph") or not given.get("find_unused_parameters"):
+        lengths.reverse()
+    return {"bucket_cap_mb_list": [limit * megabytes for limit in gpu_bucket_limits(lengths)]}

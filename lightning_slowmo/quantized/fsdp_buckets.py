@@ -16,9 +16,11 @@ from torch.nn import Module
 from lightning_slowmo.communication.buckets import local_tensor
 from lightning_slowmo.communication.checksums import _digest
 from lightning_slowmo.quantized.bucket_all_reduce import BucketAllReduce
-from lightning_slowmo.quantized.ddp_hook import SMALLEST_BUCKET
 from lightning_slowmo.quantized.fsdp_replicas import Replicas
 from lightning_slowmo.quantized.settings import QuantizedSettings
+
+SMALLEST_BUCKET = {"cpu": 2**15, "cuda": 2**22}
+"""The elements of a process's shards from which a bucket is closed at the end of a unit."""
 
 REMEMBERED_PASSES = 64
 """The backward passes from which the units of the next one are predicted."""

@@ -44,7 +44,7 @@ class CollectivePeers:
 
     def _uneven_all_to_all(self, rows: Tensor, senders: int) -> Tensor:
         """Collective: send rows to the first ranks, and receive one from each of the first ``senders``."""
-        received = rows.new_empty(senders, *rows.shape[1:])
+        received = rows.new_empty((senders, *rows.shape[1:]))
         self._exchange(rows, received)
         return received
 
@@ -53,12 +53,10 @@ class CollectivePeers:
 
     def _exchange(self, rows: Tensor, received: Tensor) -> None:
         incoming = outgoing = None
-        if not len(rows) == len(received) == self.size:
+        if not rows.shape[0] == received.shape[0] == self.size:
             incoming, outgoing = self._rows_per_rank(received), self._rows_per_rank(rows)
-        work: Any = dist.all_to_all_single(
-            received, rows.contiguous(), incoming, outgoing, group=self.group, async_op=True
-        )
-        work.wait()  # over NCCL, only the current stream waits
+        # NCCL queues this on the current stream, so the host does not wait.
+        dist.all_to_all_single(received, rows.contiguous(), incoming, outgoing, group=self.group)
 
 
 class TaggedPeers(CollectivePeers):
@@ -129,7 +127,10 @@ class Transport:
                 columns = [*zip(*workers, strict=False)]  # as many as the smallest worker has ranks
                 self._shared.groups[key] = node, _new_all_to_all_subgroup(columns, backend, timeout)
             self._node, self._across = self._shared.groups[key]
-        self.worker, self.workers, self.sent = CollectivePeers(self._across).rank, len(workers), 0
+        self._peers = CollectivePeers(self._node), CollectivePeers(self._across)
+        self.worker = self._peers[1].rank
+        self.workers = len(workers)
+        self.sent = 0
         self._overlaps = self._node is not None and _all_allow_overlap(group, device)
         self._pipeline: Pipeline | None = None  # while it has a gather that is not queued yet
         keep_connections_alive()  # the default group may now be idle for a whole epoch
@@ -145,7 +146,7 @@ class Transport:
         If all ranks allow that, the exchanges within a node overlap with those between nodes. The future then
         completes only in the next call that has a job, or in :meth:`_flush`.
         """
-        node, across = CollectivePeers(self._node), CollectivePeers(self._across)
+        node, across = self._peers
         future = Future[Tensor](devices=[self.device])
         if self._overlaps and jobs:
             self._pipeline = self._pipeline or Pipeline(self.device)

@@ -71,11 +71,14 @@ class PassTimer:
             transport.launch([partial(self._gather, message, arrived)], message)
         self._passes.append(Pass())
 
-    def before_launch(self, elements: int) -> None:
-        """Note that a bucket is about to be launched."""
+    def before_launch(self, elements: int, may_be_last: bool) -> None:
+        """Note that a bucket is about to be launched. Only the first and the last need a mark."""
         current = self._passes[-1]
-        current.last, current.of_last = self._transport.mark(), elements
-        current.first, current.elements = current.first or current.last, current.elements + elements
+        current.elements += elements
+        if may_be_last or current.first is None:
+            current.last = self._transport.mark()
+            current.of_last = elements
+            current.first = current.first or current.last
 
     def _measure(self, each: Pass) -> tuple[Interval, float]:
         """Return a pass's interval and the seconds of its transfers; NaN if its marks do not tell."""

@@ -17,9 +17,10 @@ from lightning_slowmo.algorithms.quantized import Quantized
 from lightning_slowmo.checkpoints.checkpoint_io import StreamsCheckpoints
 from lightning_slowmo.communication.byte_counts import all_reduce_bytes
 from lightning_slowmo.communication.interfaces import name_interface
+from lightning_slowmo.costs.model import DDP_BUCKET
 from lightning_slowmo.engine.migrations.presets import OPTIMIZERS_KEY, QUANTIZED_KEY, quantized_settings
 from lightning_slowmo.quantized.all_reduce import PASSES_PER_STEP
-from lightning_slowmo.quantized.ddp_hook import QuantizedHook, bucket_cap_mb
+from lightning_slowmo.quantized.ddp_hook import QuantizedHook, bucket_options
 from lightning_slowmo.quantized.precision import choose_precision, is_elementwise
 from lightning_slowmo.quantized.timed_hook import TimedHook, report_of
 from lightning_slowmo.runtime.report import SyncReport
@@ -75,15 +76,16 @@ class _HookedDDP(StreamsCheckpoints):
     def _wrap_and_hook(
         self, wrap: Callable[[Module], DistributedDataParallel], model: Module, node_rank: int
     ) -> tuple[DistributedDataParallel, QuantizedHook]:
-        """Wrap a model in DDP, with the bucket size that suits the hook unless the user has chosen one."""
+        """Wrap a model in DDP, with the bucket sizes that suit the hook unless the user has chosen one."""
         if any(p.is_mps for p in model.parameters()):
             raise ValueError("Strategies of several processes do not run on Apple's GPU (MPS): set accelerator='cpu'.")
         require_internals(self)
-        given, patches = self._ddp_kwargs, Patches()
-        if not (given.get("bucket_cap_mb") or given.get("bucket_cap_mb_list")):
-            patches.set(self, "_ddp_kwargs", given | {"bucket_cap_mb": bucket_cap_mb(model)})
-        with patches, sending_only_differences():
+        sizes = bucket_options(model, self._ddp_kwargs)
+        with Patches() as patches, sending_only_differences():
+            patches.set(self, "_ddp_kwargs", self._ddp_kwargs | sizes)
             ddp = wrap(model)
+        if sizes:
+            ddp.bucket_bytes_cap = DDP_BUCKET  # by which torch.compile cuts its graph, as it would under DDP
         node = node_rank if self._node is None else self._node
         hook = register_quantized_hook(ddp, node=node, **settings_of(self.algorithm))
         hook._use(self.algorithm)  # in which a saved None is not today's default
@@ -240,7 +242,7 @@ class QuantizedMixin(_HookedDDP, _QuantizedFit, typed_bases.DDPStrategy):
             a pod of its own. By default it is Lightning's node rank.
         log_syncs: whether to log the communication volume every ``log_every_n_steps`` steps, and a line after the fit.
         error_feedback: whether to use error feedback instead of stochastic rounding.
-        options: arguments of DDPStrategy and of DistributedDataParallel. ``bucket_cap_mb`` follows the model's size.
+        options: arguments of DDPStrategy and of DistributedDataParallel. The buckets follow the model's size.
 
     Raises:
         ValueError: if an option is invalid, or is another communication hook.

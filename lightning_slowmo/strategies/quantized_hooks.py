@@ -11,6 +11,7 @@ from torch.nn import Module
 from torch.nn.parallel import DistributedDataParallel
 
 from lightning_slowmo.algorithms.quantized import Quantized
+from lightning_slowmo.costs.model import DDP_BUCKET
 from lightning_slowmo.quantized.ddp_hook import QuantizedHook, quantized_all_reduce
 from lightning_slowmo.quantized.fsdp_hook import QuantizedFSDPHook, hooks_of
 from lightning_slowmo.runtime.settings import as_preset, overridden
@@ -24,9 +25,6 @@ def quantized_with(bits: int | None, seed: int | None, error_feedback: bool | No
     given = {"bits": bits, "seed": seed, "error_feedback": error_feedback}
     keywords = {name: value for name, value in given.items() if value is not None}
     return overridden(as_preset(Quantized(), "quantized"), keywords)
-
-
-_DEFAULT_BUCKET_BYTES = 25 * 2**20  # of DDP
 
 
 def register_quantized_hook(
@@ -44,8 +42,8 @@ def register_quantized_hook(
 
     Args:
         model: the DDP model, on a CPU or a CUDA GPU, or a wrapper of it from ``torch.compile``, Accelerate, Fabric or
-            Ray Train. Small buckets let more of the all-reduce overlap with the backward pass: give DDP a
-            ``bucket_cap_mb`` of about a thirtieth of the gradients, between 0.5 and 16.
+            Ray Train. On GPUs, give DDP a ``bucket_cap_mb`` of about a tenth of the gradients, between 16 and 64.
+            On CPUs, give it a thirtieth, between 0.5 and 4.
         bits: the bits per element: 2, 4 or 8. With None, here and for ``error_feedback``, the optimizer decides, as
             :class:`Quantized` describes. In a resumed run, None is the saved value, also for ``seed``.
         seed: the seed of the rounding.
@@ -77,7 +75,7 @@ def register_quantized_hook(
     ddp.register_comm_hook(hook, quantized_all_reduce)
     # torch.compile cuts its graph by this attribute, and a cut within a no_grad block can lose gradients. So the small
     # buckets that suit the hook must not add cuts. DDP's reducer keeps the size that it has.
-    ddp.bucket_bytes_cap = max(ddp.bucket_bytes_cap, _DEFAULT_BUCKET_BYTES)
+    ddp.bucket_bytes_cap = max(ddp.bucket_bytes_cap, DDP_BUCKET)
     return hook
 
 

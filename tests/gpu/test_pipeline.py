@@ -15,6 +15,7 @@ from torch.nn.parallel import DistributedDataParallel
 from benchmarks.emulated_gpu.device import CARD
 from benchmarks.emulated_gpu.streams import PretendWithStreams, Stream
 from lightning_slowmo import register_quantized_hook
+from lightning_slowmo.costs.bucket_sizes import PIECE, Share
 from lightning_slowmo.quantized import bucket_all_reduce, hook_transport, pass_timer, pipeline
 from lightning_slowmo.quantized.all_reduce import QuantizedAllReduce
 from tests.gpu.nccl import FutureOnStreams, PretendNCCL
@@ -37,7 +38,7 @@ def in_many_pieces(rank, nodes, left_out=None):
     """Run two passes of six pieces on the emulated GPU, optionally without one stream's waits for another."""
     with (
         PretendWithStreams() as card,
-        patch.dict(bucket_all_reduce.PIECE_LIMITS, cuda=(450, 450)),
+        patch.dict(PIECE, cuda=Share(1, 450, 450)),
     ):
         model, exchange, calls = Reducer([torch.zeros(s, device=CARD) for s in SHAPES]), dist.all_to_all_single, []
         register_quantized_hook(model, node=nodes[rank], bits=4, error_feedback=False)

@@ -15,7 +15,7 @@ from torch.distributed.fsdp import FSDPModule, fully_shard
 
 from lightning_slowmo import QuantizedModelParallelFabricStrategy, register_quantized_fsdp_hook
 from lightning_slowmo.quantized.bucket_all_reduce import BucketAllReduce
-from lightning_slowmo.quantized.ddp_hook import SMALLEST_BUCKET
+from lightning_slowmo.quantized.fsdp_buckets import SMALLEST_BUCKET
 from tests.harness import run_trainers
 from tests.strategies.hybrid_fits import RATE, Network, batches, gradients_of, hybrid_mesh, join_two_nodes, whole
 from tests.strategies.sharded_fits import assert_equal

@@ -14,7 +14,7 @@ from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader
 
 from lightning_slowmo import QuantizedModelParallelStrategy
-from lightning_slowmo.quantized.ddp_hook import SMALLEST_BUCKET
+from lightning_slowmo.quantized.fsdp_buckets import SMALLEST_BUCKET
 from tests.strategies.models import L, trainer
 
 WORDS, WIDTH, STEPS, RATE = 19, 32, 3, 0.1

@@ -10,7 +10,7 @@ select the variant.
 Places in the bucket have 64 bits. Those within a piece have 32, which the size of a piece must allow.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from inspect import signature
 from math import prod
 from threading import Lock
@@ -72,6 +72,7 @@ class TritonPiece(Piece):
         blocks = max(BLOCK.value, quantizer.together), BLOCK.value
         self._programs, self._programs_of_split = (triton.cdiv(self.groups, block) + exact for block in blocks)
         self._sizes = len(self._table), self.groups, self.elements
+        self._launchers: dict[Hashable, Callable[..., None]] = {}
 
     def split(self, bucket: Tensor) -> Tensor:
         """Return a row for each shard, with its groups and then its exact elements."""
@@ -127,9 +128,15 @@ class TritonPiece(Piece):
         return torch.empty(shape, dtype=dtype, device=device)
 
     def _launch(self, function: Any, owners: int, source: Tensor, *arguments: Any) -> None:
+        """Launch a kernel. Triton's search for the variant takes longer than the launch, so the result is kept."""
+        variant = id(function), source.dtype, *[each.dtype if isinstance(each, Tensor) else each for each in arguments]
+        if launcher := self._launchers.get(variant):
+            launcher(self._table, *self._sizes, source, *arguments)
+            return
         self._table = self._table.to(source.device, non_blocking=True)  # copies only the first time
         programs = self._programs_of_split if function is split else self._programs
-        launch(function, (programs, owners), self._table, *self._sizes, source, *arguments)
+        if compiled := launch(function, (programs, owners), self._table, *self._sizes, source, *arguments):
+            self._launchers[variant] = compiled[programs, owners, 1]
 
 
 class GuardedPiece(TritonPiece):
@@ -153,10 +160,10 @@ class GuardedPiece(TritonPiece):
             raise RuntimeError(f"{function.fn.__name__} writes outside its result")
 
 
-def launch(function: Any, grid: tuple[int, int], *arguments: Any) -> None:
-    """Launch a kernel. The first launch of a variant compiles it."""
+def launch(function: Any, grid: tuple[int, int], *arguments: Any) -> Any:
+    """Launch a kernel, and return its variant, which the first launch compiles. The interpreter returns None."""
     with _launching:
-        function[grid](*arguments, **OPTIONS)
+        return function[grid](*arguments, **OPTIONS)
 
 
 def kernel(function: Callable[..., None]) -> Any:
