@@ -9,6 +9,7 @@ import pytest
 import torch
 
 from benchmarks.emulated_gpu.device import CARD, Pretend, PretendAccelerator
+from lightning_slowmo.commands.check.job import as_a_host_of_its_own
 from tests import harness
 from tests.gpu.emulated_trainer import Scaling, emulated_gpu_with_nccl
 
@@ -16,12 +17,9 @@ BOTH = "cpu:gloo,cuda:nccl"
 """Lets the same processes run on the GPU and, for comparison, on the CPU."""
 
 OVER_SOCKETS = {
-    "NCCL_SOCKET_IFNAME": "lo",
     "GLOO_SOCKET_IFNAME": "lo",
-    "NCCL_IB_DISABLE": "1",
     "NCCL_P2P_DISABLE": "1",
     "NCCL_SHM_DISABLE": "1",
-    "LOCAL_WORLD_SIZE": "1",
     "TORCH_NCCL_DUMP_ON_TIMEOUT": "0",  # as the strategies set it, which here do not make the default group
 }
 
@@ -61,7 +59,7 @@ on_both_gpus = pytest.mark.parametrize("gpu", [REAL, pytest.param(GPU(emulated=T
 
 
 def _on_a_host_of_its_own(rank: int, gpu: GPU, function: Callable, arguments: tuple) -> Any:
-    os.environ |= {"NCCL_HOSTID": f"host{rank}", "GROUP_RANK": str(rank), "LOCAL_RANK": "0"}
+    os.environ |= as_a_host_of_its_own(rank)
     if not gpu.emulated:
         return function(rank, gpu, *arguments)
     with emulated_gpu_with_nccl() as (card, _):

@@ -69,7 +69,7 @@ def find_job(environment: ClusterEnvironment, backend: str | None) -> Job:
 def start_processes(check: Callable[[Job], None], backend: str | None, nodes: int = 1, node: int = 0) -> None:
     """Call a function in one process per GPU, or in one without GPUs.
 
-    A single node starts at least two. On a single GPU, these two use gloo.
+    A single node starts at least two. On a single GPU, each of these two is a node.
 
     Args:
         check: the function.
@@ -83,16 +83,28 @@ def start_processes(check: Callable[[Job], None], backend: str | None, nodes: in
     gpus = torch.cuda.device_count()
     size, shares_gpu = max(gpus, 1 if nodes > 1 else 2), gpus == nodes == 1
     if shares_gpu:
-        print("NCCL needs two GPUs, so it is not checked: two processes share this one over gloo.", flush=True)
+        print("Two processes share the only GPU as if they were two hosts, so the times say nothing.", flush=True)
     if nodes == 1:
         os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT=str(find_free_network_port()))
     os.environ["WORLD_SIZE"] = str(nodes * size)
     os.environ.pop("TORCHELASTIC_USE_AGENT_STORE", None)  # a torchrun that has started this process serves another port
-    per_node = 1 if shares_gpu else size  # Lightning gives the processes of a node distinct GPUs
-    torch.multiprocessing.spawn(_run_process, (check, "gloo" if shares_gpu else backend, node * size, per_node), size)
+    torch.multiprocessing.spawn(_run_process, (check, backend, node * size, size, shares_gpu), size)
 
 
-def _run_process(index: int, check: Callable[[Job], None], backend: str | None, first_rank: int, per_node: int) -> None:
+def as_a_host_of_its_own(rank: int) -> dict[str, str]:
+    """Return the variables with which a process shares its GPU with other ranks, which Lightning and NCCL refuse.
+
+    Both take it for the only process of a host, and NCCL reaches the others over the loopback interface.
+    """
+    place = {"GROUP_RANK": str(rank), "LOCAL_RANK": "0", "LOCAL_WORLD_SIZE": "1", "NCCL_HOSTID": f"host{rank}"}
+    return place | {"NCCL_SOCKET_IFNAME": "lo", "NCCL_IB_DISABLE": "1"}
+
+
+def _run_process(
+    index: int, check: Callable[[Job], None], backend: str | None, first_rank: int, per_node: int, shares_gpu: bool
+) -> None:
     rank = first_rank + index
     os.environ.update(RANK=str(rank), GROUP_RANK=str(rank // per_node), LOCAL_RANK=str(rank % per_node))
+    if shares_gpu:
+        os.environ.update(as_a_host_of_its_own(rank))
     check(find_job(TorchElasticEnvironment(), backend))

@@ -1,5 +1,6 @@
 """Stage 1: all ranks arrive and describe themselves, before any process group exists that could hang."""
 
+import os
 import platform
 import socket
 from collections import Counter
@@ -28,7 +29,10 @@ ALL_GPUS = (
 
 
 class Rank(NamedTuple):
-    """What a process says of itself; ``uuid`` is that of its GPU, and empty on a CPU."""
+    """What a process says of itself.
+
+    ``uuid`` is that of its GPU, and empty on a CPU. ``nccl_host`` is the name that NCCL takes in place of the host's.
+    """
 
     node: int
     local_rank: int
@@ -38,6 +42,7 @@ class Rank(NamedTuple):
     uuid: str
     interface: str
     versions: str
+    nccl_host: str = ""
 
 
 def check_ranks(monitor: Monitor) -> list[Rank]:
@@ -61,7 +66,7 @@ def check_ranks(monitor: Monitor) -> list[Rank]:
 
 def _check_gpus(monitor: Monitor, ranks: Sequence[Rank]) -> None:
     """Fail unless Lightning can give each process a GPU of its own, and say so if some GPUs have no process."""
-    places = [(rank.uuid, 0 if monitor.job.backend == "nccl" else rank.node) for rank in ranks]
+    places = [(rank.uuid, rank.nccl_host if monitor.job.backend == "nccl" else rank.node) for rank in ranks]
     with monitor.step("the GPUs", "start at most one process per GPU, and check CUDA_VISIBLE_DEVICES."):
         for index, rank in enumerate(ranks):
             if rank.uuid and (first := places.index(places[index])) != index:
@@ -96,4 +101,5 @@ def describe(job: Job) -> Rank:
             versions["NCCL"] = ".".join(map(str, torch.cuda.nccl.version()))
     listed = ", ".join(f"{name} {version}" for name, version in versions.items())
     place = job.environment.node_rank(), job.environment.local_rank(), job.visible_gpus
-    return Rank(*place, socket.gethostname(), device, uuid, describe_interface(), listed)
+    nccl_host = os.environ.get("NCCL_HOSTID", "")
+    return Rank(*place, socket.gethostname(), device, uuid, describe_interface(), listed, nccl_host)

@@ -60,11 +60,11 @@ def started(gpus, *arguments, **variables):
     ("gpus", "expected"),
     [
         (0, [(rank, 2, 0, "cpu", "gloo") for rank in range(2)]),
-        (1, [(rank, 2, rank, "cuda:0", "gloo") for rank in range(2)]),
+        (1, [(rank, 2, rank, "cuda:0", "nccl") for rank in range(2)]),
         (3, [(rank, 3, 0, f"cuda:{rank}", "nccl") for rank in range(3)]),
     ],
 )
-def test_alone_it_takes_all_gpus_and_never_puts_two_ranks_of_nccl_on_one(gpus, expected):
+def test_alone_it_takes_all_gpus_and_makes_two_nodes_of_a_single_one(gpus, expected):
     assert started(gpus)[0] == expected
 
 
