@@ -89,14 +89,24 @@ def test_the_random_pieces_reach_what_real_models_do():
     assert any((p.place.rank + 1) * (p.place.worker + 1) == p.owners > p.workers for p in pieces)  # the last owner
 
 
-@on_both
-@pytest.mark.parametrize("seeds", [range(18), pytest.param(range(18, 120), marks=pytest.mark.slow)], ids=str)
+def with_seeds(variants, count):
+    """Give a test three seeds per variant, and the others up to ``count`` as a further case.
+
+    A GPU compiles the kernels anew for most seeds. So each variant is a case there, and they can run side by side.
+    """
+    first, further = range(3 * variants), range(3 * variants, count)
+    cases = [("cpu", first), pytest.param("cpu", further, marks=pytest.mark.slow)]
+    cases += [pytest.param("cuda", first[variant::variants], marks=needs_a_gpu) for variant in range(variants)]
+    cases.append(pytest.param("cuda", further, marks=[*needs_a_gpu, pytest.mark.exhaustive]))
+    return pytest.mark.parametrize(("device", "seeds"), cases, ids=str)
+
+
+@with_seeds(variants=6, count=120)
 def test_random_pieces_have_the_bytes_of_the_plain_kernels_and_leave_their_guards(device, seeds):
     on_processes(1, device, compare_random_pieces, seeds)
 
 
-@on_both
-@pytest.mark.parametrize("seeds", [range(9), pytest.param(range(9, 60), marks=pytest.mark.slow)], ids=str)
+@with_seeds(variants=3, count=60)
 def test_random_tiles_have_the_bytes_of_the_plain_kernels_and_leave_their_guards(device, seeds):
     on_processes(1, device, compare_random_pieces, seeds, [2])
 
