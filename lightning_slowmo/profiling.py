@@ -11,4 +11,5 @@ _UNLABELLED = nullcontext()
 
 def labelled(phase: str) -> AbstractContextManager[Any]:
     """Return a context that a profile shows as ``slowmo::phase``. It costs next to nothing while no profiler runs."""
-    return record_function(f"slowmo::{phase}") if torch.autograd._profiler_enabled() else _UNLABELLED
+    is_running = torch.autograd.profiler._is_profiler_enabled  # for all threads, unlike _profiler_enabled()
+    return record_function(f"slowmo::{phase}") if is_running else _UNLABELLED

@@ -48,7 +48,7 @@ READ = {aten._local_scalar_dense, aten.equal, aten.nonzero, aten.masked_select, 
 UNSTEADY = {aten.bincount, aten.cumsum, aten.histc, aten.kthvalue, aten.median}
 """What refuses numbers with fractions on a GPU under ``torch.use_deterministic_algorithms(True)``."""
 
-PRODUCTS = {aten.mm: 0, aten.bmm: 0, aten.addmm: 1, aten.baddbmm: 1}
+PRODUCTS = {aten.mm: 0, aten.bmm: 0, aten.addmm: 1, aten.baddbmm: 1, aten.baddbmm_: 1}
 """Matrix products, and the position of the first of their two factors."""
 
 

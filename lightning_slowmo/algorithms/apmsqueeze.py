@@ -141,6 +141,7 @@ class SqueezedAdam(GradientExchange):
             bucket.of().read_into(x)
 
     def _release(self) -> None:
+        super()._release()
         self._vectors.release()
         self.exact, self.compressed = [], []
 

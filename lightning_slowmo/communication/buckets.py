@@ -4,7 +4,7 @@ from collections import deque
 from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import lru_cache
-from itertools import groupby, pairwise
+from itertools import groupby, pairwise, starmap
 from math import gcd
 from typing import Any
 
@@ -12,6 +12,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from lightning_slowmo.communication.kept_layouts import kept
 from lightning_slowmo.communication.layout import WHOLE, Slices, consecutive, local_numel, local_shard
 from lightning_slowmo.communication.sharding import sharding_of
 
@@ -33,9 +34,9 @@ def local_tensor(tensor: Tensor) -> Tensor:
 @contextmanager
 def preserving(tensors: Iterable[Tensor]) -> Iterator[None]:
     """Restore the values of some tensors at the end of this context."""
-    kept = [(x, x.clone()) for x in map(local_tensor, tensors)]
+    copies = [(x, x.clone()) for x in map(local_tensor, tensors)]
     yield
-    for x, values in kept:
+    for x, values in copies:
         x.copy_(values)
 
 
@@ -91,20 +92,35 @@ def segment_norms(x: Tensor, lengths: Sequence[int], order: int = 2) -> Tensor:
     return _segment_sums(norms.pow_(order), counts).pow_(1 / order)
 
 
-def segment_dots(a: Tensor, b: Tensor, lengths: Sequence[int]) -> Tensor:
-    """Return the dot product of each pair of segments of two vectors."""
+def segment_norms_and_dots(
+    vectors: Sequence[Tensor], pairs: Sequence[tuple[Tensor, Tensor]], lengths: Sequence[int]
+) -> Tensor:
+    """Return a row with the segments' norms for each vector, and then one with their dot products for each pair."""
     if len(lengths) == 1:
-        return torch.dot(a, b)[None]
+        return torch.stack([*map(torch.linalg.vector_norm, vectors), *starmap(torch.dot, pairs)])[:, None]
     unit, counts = _in_units(tuple(lengths))
-    return _segment_sums((a * b).view(-1, unit).sum(1), counts)
+    by_unit = vectors[0].new_empty(len(vectors) + len(pairs), sum(counts))
+    for row, x in enumerate(vectors):
+        torch.linalg.vector_norm(x.view(-1, unit), dim=1, out=by_unit[row])
+    for row, (a, b) in enumerate(pairs, len(vectors)):
+        torch.sum((a * b).view(-1, unit), 1, out=by_unit[row])
+    by_unit[: len(vectors)].square_()
+    sums = _segment_sums(by_unit, counts)
+    sums[: len(vectors)].sqrt_()
+    return sums
 
 
 def repeated(values: Tensor, lengths: Sequence[int]) -> Tensor:
     """Return ``values.repeat_interleave(lengths)``, with a shorter index and without waiting for a GPU."""
     unit, counts = _in_units(tuple(lengths))
     if sum(counts) > len(values):
-        values = values.repeat_interleave(on_device(counts, values.device), output_size=sum(counts))
+        values = values.index_select(0, kept(_segment_index, counts, device=values.device, length=sum(counts)))
     return values[:, None].expand(-1, unit).flatten()
+
+
+def _segment_index(counts: tuple[int, ...], device: torch.device) -> Tensor:
+    """Return the index of each element's segment."""
+    return torch.repeat_interleave(on_device(counts, device), output_size=sum(counts))
 
 
 def precise(dtype: torch.dtype) -> torch.dtype:

@@ -17,6 +17,7 @@ import torch
 from torch import Tensor, inference_mode  # bound now: Lightning may wrap it, and clear autocast's cache on exit
 
 from lightning_slowmo.communication.buckets import fetched
+from lightning_slowmo.profiling import labelled
 
 FirstPhase = Callable[[], Callable[[], Callable[[], Any]]]
 """Launches a reduce-scatter. Calling its result launches the all-gather, and calling that one's waits for the mean."""
@@ -174,7 +175,7 @@ class Transfer:
             torch.cuda.set_device(gpu)
         self._wait_for_side_streams()  # queued training kernels are no part of the transfer's time
         start = time.perf_counter()
-        with ExitStack() as streams:
+        with labelled("transfer"), ExitStack() as streams:
             for gpu in self._gpus:
                 streams.enter_context(torch.cuda.stream(side_stream(gpu)))
             self._run_pipeline()

@@ -19,6 +19,9 @@ from lightning_slowmo.compression.table import Table
 ROW_HEADER = torch.bfloat16
 """The dtype of the numbers that are sent for each row of an embedding table."""
 
+WHOLE_BUCKET = 2**26
+"""The elements that a GPU quantizes at a time. Smaller tiles would save no memory: an owner decodes whole buckets."""
+
 
 class OwnerMessages:
     """The wire format of any compressor: each message is the payload of its blocks.
@@ -130,8 +133,8 @@ class UniformMessages(OwnerMessages):
                 steps, codes = steps + rows[index], codes + lengths[index]
             codes += -codes % GROUP
         self._steps_by_owner = Rearrangement(step_moves, steps, steps)
-        self._codes_by_owner = Rearrangement(code_moves, steps * self.compressor.bucket, codes)
-        self._table = Table(compressor, [lengths], steps)
+        self._codes_by_owner = Rearrangement(code_moves, steps * self.compressor.bucket, codes, zeros_in_source=False)
+        self._table = Table(compressor, [lengths], steps, gpu_tile=WHOLE_BUCKET)
         self._paddings: dict[range, Rearrangement] = {}
 
     def _packed(self, groups: int) -> int:

@@ -48,19 +48,55 @@ def unpack(packed: Tensor, count: int, bits: int) -> Tensor:
 
 
 def pack_groups(codes: Tensor, bits: int) -> Tensor:
-    """Pack ``uint8`` codes into a vector in which each :data:`GROUP` has its own bytes, so that it can be cut there."""
-    return _transposed_words(pack(_transposed_words(codes, -1, 8), bits), bits, -1)
+    """Pack ``uint8`` codes as :func:`pack` would pack each :data:`GROUP`, so that the result can be cut between them.
+
+    This computes on words of 8 bytes: a group has 8 words of codes, and a word for each bit of a packed code.
+    """
+    words = _transposed(codes.view(torch.int64).view(-1, 8))
+    packed = _new_words(bits, words)
+    for shift, width in _planes(bits):
+        fields = (words >> shift).bitwise_and_(_low_bits(width)) if shift else words & _low_bits(width)
+        fields = fields.unflatten(0, (-1, width)).bitwise_left_shift_(_places(width, codes.device))
+        torch.sum(fields, 0, out=packed[shift : shift + width])
+        del fields  # before the next plane is allocated
+    return _transposed(packed).view(-1).view(torch.uint8)
 
 
 def unpack_groups(packed: Tensor, bits: int) -> Tensor:
     """Invert :func:`pack_groups`."""
-    return _transposed_words(unpack(_transposed_words(packed, -1, bits), packed.numel() * 8 // bits, bits), 8, -1)
+    words = _transposed(packed.view(-1).view(torch.int64).view(-1, bits))
+
+    def plane(shift: int, width: int) -> Tensor:
+        fields, places = _new_words(8, words), _places(width, packed.device)
+        torch.bitwise_right_shift(words[shift : shift + width], places, out=fields.unflatten(0, (-1, width)))
+        return fields.bitwise_and_(_low_bits(width))
+
+    lowest, *higher = _planes(bits)
+    codes = plane(*lowest)
+    for shift, width in higher:
+        codes.add_(plane(shift, width), alpha=2**shift)
+    return _transposed(codes).view(-1).view(torch.uint8)
 
 
-def _transposed_words(x: Tensor, rows: int, columns: int) -> Tensor:
-    """Return the bytes of the transpose of a matrix of 8-byte words."""
-    words = x.view(-1).view(torch.int64).view(rows, columns)
-    return words.T[None].contiguous().view(-1).view(torch.uint8)  # a CPU's special path for two dimensions is slower
+def _transposed(x: Tensor) -> Tensor:
+    """Turn [groups, words] into [words, groups], or back. Only a CPU copies them, since it needs long rows."""
+    return x.T[None].contiguous()[0] if x.is_cpu else x.T  # its special path for two dimensions is slower
+
+
+def _new_words(count: int, like: Tensor) -> Tensor:
+    """Return room for that many words of each group, in the memory layout of :func:`_transposed`."""
+    groups = like.shape[1]
+    return like.new_empty(count, groups) if like.is_cpu else like.new_empty(groups, count).T
+
+
+def _low_bits(width: int) -> int:
+    """Return the word in which the lowest ``width`` bits of each byte are set."""
+    return int.from_bytes(bytes([2**width - 1] * 8), signed=True)
+
+
+def _places(width: int, device: torch.device) -> Tensor:
+    """Return the first bit of each field in a plane's byte, along the first of three dimensions."""
+    return on_device(tuple(range(0, 8, width)), device).view(-1, 1, 1)
 
 
 def _planes(bits: int) -> list[tuple[int, int]]:

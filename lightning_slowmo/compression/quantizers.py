@@ -157,8 +157,8 @@ class Uniform(Compressor):
     def codes(self, rows: Tensor, sqrt_lengths: Tensor, out: Tensor | None = None) -> tuple[Tensor, Tensor]:
         """Return the step size and codes of each row, overwriting ``rows``; ``sqrt_lengths`` excludes padding."""
         w = torch.linalg.vector_norm(rows, dim=-1).div_(sqrt_lengths).mul_(self._width)
-        if self.fit_range:  # two reductions are faster than allocating the absolute values
-            w = torch.minimum(w, torch.maximum(rows.amax(-1), -rows.amin(-1)).div_(self._zero))
+        if self.fit_range:
+            w = torch.minimum(w, _largest_magnitudes(rows).div_(self._zero))
         # A whole row, because a CPU does not vectorize an operator in which two arguments are broadcast.
         offset = on_device((self._zero + 0.5,) * rows.shape[-1], rows.device, rows.dtype)
         torch.addcdiv(offset, rows, w.clamp(min=torch.finfo(w.dtype).tiny)[..., None], out=rows)
@@ -171,6 +171,12 @@ class Uniform(Compressor):
         """Dequantize the result of :meth:`codes`, into ``out`` if it is given."""
         levels = (codes.view(torch.int8) if codes.dtype == torch.uint8 else codes) - self._zero  # 8 bits wrap around
         return torch.mul(levels, w[..., None], out=w.new_empty(codes.shape) if out is None else out)
+
+
+def _largest_magnitudes(rows: Tensor) -> Tensor:
+    if rows.is_cpu:  # two reductions are faster there than the norm, or than allocating the absolute values
+        return torch.maximum(rows.amax(-1), -rows.amin(-1))
+    return torch.linalg.vector_norm(rows, torch.inf, -1)
 
 
 @dataclass(frozen=True)

@@ -8,10 +8,11 @@ from itertools import accumulate, chain, pairwise
 import torch
 from torch import Tensor
 
+from lightning_slowmo.communication.kept_layouts import kept
 from lightning_slowmo.compression.packing import pack, unpack
 from lightning_slowmo.compression.quantizers import Uniform
 from lightning_slowmo.compression.rearrangement import Rearrangement
-from lightning_slowmo.compression.segments import row_counts, sqrt_row_lengths
+from lightning_slowmo.compression.segments import joined, row_counts, sqrt_row_lengths
 
 TILE = 2**17
 """The number of elements that a CPU processes at a time: they stay in its cache, and cause no page faults."""
@@ -38,13 +39,17 @@ class Table:
         parts: segment lengths of each chunk.
         rows: number of rows per chunk, at least as many as the longest chunk needs.
         longest: number of codes per message; by default the length of the longest chunk.
+        gpu_tile: the number of elements that a GPU processes at a time.
 
     Attributes:
         bounds: positions in the flattened table at which a segment and its padding start, alternately, and its end.
     """
 
-    def __init__(self, compressor: Uniform, parts: Sequence[Sequence[int]], rows: int, longest: int = 0) -> None:
+    def __init__(
+        self, compressor: Uniform, parts: Sequence[Sequence[int]], rows: int, longest: int = 0, gpu_tile: int = GPU_TILE
+    ) -> None:
         self.compressor, self.parts = compressor, tuple(map(tuple, parts))
+        self._gpu_tile = gpu_tile
         self.shape = len(parts), rows, compressor.bucket
         self.longest = -(-max(longest, *map(sum, parts)) // 8) * 8
         runs: list[tuple[int, int]] = []  # the length of each segment, and of the padding that follows it
@@ -67,14 +72,15 @@ class Table:
     def quantize(self, x: Tensor, keep_residual: bool) -> tuple[Tensor, Tensor]:
         """Return the step size and the codes of each row; ``keep_residual`` is as for :meth:`encode`."""
         chunks, height, width = self.shape
-        sqrt_lengths = sqrt_row_lengths(self.parts, width, height, x.device)
-        w, codes = x.new_empty(chunks * height), x.new_empty(chunks * height, width, dtype=torch.uint8)
+        sqrt_lengths = kept(sqrt_row_lengths, self.parts, width, height, device=x.device, length=chunks * height)
+        step_sizes, codes = [], x.new_empty(chunks * height, width, dtype=torch.uint8)
         for rows, elements, padding in self._tiles(x):
             tile = padding.apply(x[elements], copy=True).view(-1, width)
-            w[rows], _ = self.compressor.codes(tile, sqrt_lengths[rows], out=codes[rows])
+            w, _ = self.compressor.codes(tile, sqrt_lengths[rows], out=codes[rows])
+            step_sizes.append(w)
             if keep_residual:
-                x[elements].sub_(padding.undo(self.compressor.values(w[rows], codes[rows], out=tile).view(-1)))
-        return w, codes
+                x[elements].sub_(padding.undo(self.compressor.values(w, codes[rows], out=tile).view(-1)))
+        return joined(step_sizes or [x.new_empty(0)]), codes
 
     def decode(self, messages: Tensor, out: Tensor) -> Tensor:
         """Decode one message per chunk into the vector ``out``, and return it."""
@@ -85,7 +91,7 @@ class Table:
         """Write the values of a result of :meth:`quantize`, or of a stack of them, into ``out``, and return it."""
         for rows, elements, padding in self._tiles(out):
             values = self.compressor.values(w[..., rows], codes[..., rows, :])
-            out[..., elements] = padding.undo(values.flatten(-2))
+            padding.undo(values.flatten(-2), out[..., elements])
         return out
 
     def decode_stack(self, messages: Tensor, dtype: torch.dtype) -> Tensor:
@@ -119,7 +125,7 @@ class Table:
 
     def _tiles(self, x: Tensor) -> list[Tile]:
         """Return the tiles for a vector, or for a stack of vectors."""
-        rows = max(1, tile_numel(x) // self.shape[2] // x.shape[:-1].numel())
+        rows = max(1, (TILE if x.is_cpu else self._gpu_tile) // self.shape[2] // x.shape[:-1].numel())
         if rows not in self._tilings:
             self._tilings[rows] = [*self._cut_into_tiles(rows * self.shape[2])]
         return self._tilings[rows]

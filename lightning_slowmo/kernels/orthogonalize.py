@@ -49,9 +49,13 @@ def newton_schulz(matrix: Tensor) -> Tensor:
     tiny = torch.finfo(matrix.dtype).tiny
     x = x / torch.linalg.vector_norm(x, torch.inf, (1, 2), True).clamp_(min=tiny)  # squares could overflow or vanish
     x /= torch.linalg.vector_norm(x, 2, (1, 2), True).clamp_(min=tiny)
+    following, polynomial = torch.empty_like(x), x.new_empty(len(x), x.shape[1], x.shape[1])
     for index, (a, b, c) in enumerate(NEWTON_SCHULZ, 1):
         s, gram = SAFETY if index < len(NEWTON_SCHULZ) else 1.0, x @ x.mT
-        x = torch.baddbmm(x, torch.baddbmm(gram, gram, gram, beta=b / s**3, alpha=c / s**5), x, beta=a / s)
+        # One launch for what each product would copy. The term a x stays out of them, where TF32 would round it.
+        torch._foreach_copy_([polynomial, following], [gram, x])
+        polynomial.baddbmm_(gram, gram, beta=b / s**3, alpha=c / s**5)
+        x, following = following.baddbmm_(polynomial, x, beta=a / s), x
     return x.view_as(matrix)
 
 

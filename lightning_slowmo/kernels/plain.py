@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import chain
 from typing import NamedTuple
 
 import numpy as np
@@ -9,14 +10,14 @@ import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
-from lightning_slowmo.communication.buckets import Bucket, repeated, segment_dots, segment_norms
+from lightning_slowmo.communication.buckets import Bucket, repeated, segment_norms, segment_norms_and_dots
 from lightning_slowmo.compression import Compressor
 from lightning_slowmo.compression.owner_messages import OwnerMessages
 from lightning_slowmo.compression.segments import joined
 from lightning_slowmo.kernels.codec import Codec
 from lightning_slowmo.kernels.orthogonalize import in_blocks, orthogonalized
-from lightning_slowmo.kernels.owned_blocks import Batch, OwnedBlocks
-from lightning_slowmo.kernels.row_rules import embedding_step, match_norms
+from lightning_slowmo.kernels.owned_blocks import Batch, OwnedBlocks, Run
+from lightning_slowmo.kernels.row_rules import RowTargets, embedding_step, match_norms, row_targets
 
 SWITCH = "SLOWMO_KERNELS"
 """The environment variable that selects the ``plain`` kernels; or, for tests, those of ``triton`` even on a CPU."""
@@ -34,13 +35,29 @@ class RowRule:
     match_norms: bool
     shares: Sequence[float] = ()
 
-    def __call__(self, mean: Tensor, norms: Tensor, heights: Sequence[int]) -> Tensor:
-        """Return the outer steps of blocks of some heights, given their mean and each worker's norm of each row."""
-        if mean.is_cpu and len(heights) == 1:  # without heights, a block that is not dense is not orthogonalized
-            heights = ()
-        if self.match_norms:
-            return match_norms(mean, norms, self.shares, heights)
-        return in_blocks(orthogonalized, mean, heights)
+    def __call__(self, means: Sequence[Tensor], norms: Tensor, heights: Sequence[Sequence[int]]) -> list[Tensor]:
+        """Return the outer steps of several matrices. One of a single column is a vector, and keeps its mean.
+
+        Args:
+            means: the workers' mean of each matrix.
+            norms: each worker's norm of each row of them all.
+            heights: the heights of each matrix's blocks.
+        """
+        if all(mean.shape[1] == 1 for mean in means):
+            return [*means]
+        if norms.is_cpu and [*map(len, heights)] == [1]:  # without heights, it is orthogonalized only if it is dense
+            heights = [()]
+        targets = row_targets(norms, self.shares, [*chain(*heights)]) if self.match_norms else None
+        steps, start = [], 0
+        for mean, own_heights in zip(means, heights, strict=True):
+            rows = slice(start, start := start + len(mean))
+            if mean.shape[1] == 1:
+                steps.append(mean)
+            elif targets:
+                steps.append(match_norms(mean, RowTargets(targets.norms[rows], targets.dense[rows]), own_heights))
+            else:
+                steps.append(in_blocks(orthogonalized, mean, own_heights))
+        return steps
 
 
 class Reduction(NamedTuple):
@@ -151,14 +168,14 @@ class Kernels:
         """
         batches, steps, statistics = owned.batches(messages), [], []
         decoded = owned.wire.decode_batches(messages, [batch.blocks for batch in batches])
-        for batch, deltas in zip(batches, decoded, strict=True):
-            mean = deltas.mean(0)
-            step, norms = _reduce_batch(batch, deltas, mean, rule)
+        for batch in batches:
+            mean, norms = _mean_and_row_norms(batch, next(decoded))  # which frees the workers' values
+            step = _outer_steps(batch, mean, norms, rule)
             steps.append(step)
             if previous is not None:
                 norms = segment_norms(norms, batch.heights)
                 statistics.append(_statistics(mean, norms, step, previous[batch.elements], batch.lengths))
-        return Reduction(steps, torch.cat(statistics, 1) if statistics else None)
+        return Reduction(steps, joined(statistics, 1) if statistics else None)
 
     def reduce_table(
         self, owned: OwnedBlocks, messages: Tensor, rms: Tensor, shares: Sequence[float], previous: Tensor | None
@@ -226,26 +243,30 @@ def _exact_sqrt(x: Tensor) -> Tensor:
     return x
 
 
-def _reduce_batch(batch: Batch, deltas: Tensor, mean: Tensor, rule: RowRule) -> tuple[Tensor, Tensor]:
-    """Return the outer steps of a batch as a vector, and the norms of its rows as [workers, rows]."""
-    steps, all_norms = [], []
-    for runs in batch.stacks:
-        rows = [deltas[:, run.elements].unflatten(1, (-1, run.width)) for run in runs]
-        all_norms.append(norms := joined([torch.linalg.vector_norm(x, dim=2) for x in rows], 1))
-        if (width := max(run.width for run in runs)) == 1:
-            steps.append(mean[runs[0].elements])
-            continue
-        means = [mean[run.elements].view(-1, run.width) for run in runs]
-        padded = joined([pad(x, (0, width - x.shape[1])) if x.shape[1] < width else x for x in means])
-        reduced = rule(padded, norms, [height for run in runs for height in run.heights])
-        pairs = zip(reduced.split_with_sizes([len(x) for x in means]), runs, strict=True)
+def _mean_and_row_norms(batch: Batch, deltas: Tensor) -> tuple[Tensor, Tensor]:
+    """Return the mean of a batch's [workers, elements], and the norms of its rows as [workers, rows]."""
+    rows = (deltas[:, run.elements].unflatten(1, (-1, run.width)) for run in chain(*batch.stacks))
+    return deltas.mean(0), joined([torch.linalg.vector_norm(x, dim=2) for x in rows], 1)
+
+
+def _outer_steps(batch: Batch, mean: Tensor, norms: Tensor, rule: RowRule) -> Tensor:
+    """Return the outer steps of a batch as a vector."""
+    heights = [[height for run in runs for height in run.heights] for runs in batch.stacks]
+    reduced, steps = rule([_stacked(mean, runs) for runs in batch.stacks], norms, heights), []
+    for matrix, runs in zip(reduced, batch.stacks, strict=True):
+        pairs = zip(matrix.split_with_sizes([sum(run.heights) for run in runs]), runs, strict=True)
         steps += [x[:, : run.width].flatten() for x, run in pairs]
-    return joined(steps), joined(all_norms, 1)
+    return joined(steps)
+
+
+def _stacked(x: Tensor, runs: Sequence[Run]) -> Tensor:
+    """Return the rows of some runs of a vector as one matrix, padded with zeros to the greatest width."""
+    width, matrices = max(run.width for run in runs), (x[run.elements].view(-1, run.width) for run in runs)
+    return joined([pad(rows, (0, width - rows.shape[1])) if rows.shape[1] < width else rows for rows in matrices])
 
 
 def _statistics(mean: Tensor, norms: Tensor, step: Tensor, previous: Tensor, lengths: Sequence[int]) -> Tensor:
     """Return the statistics of a :class:`Reduction`, given the workers' norms, and replace ``previous`` by ``mean``."""
-    mean_norms = [segment_norms(x, lengths) for x in (mean, previous)]
-    dots = [segment_dots(x, previous, lengths) for x in (mean, step)]
+    own = segment_norms_and_dots([mean, previous], [(mean, previous), (step, previous)], lengths)
     previous.copy_(mean)
-    return torch.cat([torch.stack([*mean_norms, *dots]), norms])
+    return torch.cat([own, norms])

@@ -7,6 +7,7 @@ several matrices at once; ``heights`` then has the number of rows of each.
 """
 
 from collections.abc import Sequence
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -23,33 +24,48 @@ def orthogonalized_mean(deltas: Tensor, shares: Sequence[float] = (), heights: S
     return in_blocks(orthogonalized, deltas.mean(0), heights)
 
 
-def _target_norms(norms: Tensor, shares: Sequence[float]) -> tuple[Tensor, Tensor]:
-    """Return each row's norm-weighted mean of the workers' norms, and the effective number of workers behind it.
+def _target_norms(norms: Tensor, total: Tensor, shares: Sequence[float]) -> Tensor:
+    """Return each row's norm-weighted mean of the workers' norms, given their sum.
 
     A worker that has not updated a row has the norm 0, and so no weight.
     """
-    squares, total, tiny = norms.square(), norms.sum(0), torch.finfo(norms.dtype).tiny
+    squares = norms.square()
     for index, share in enumerate(shares):
         squares[index].div_(share or 1.0)
-    target = squares.sum(0) / total.clamp(min=tiny)
-    return target, total / target.clamp(min=tiny)
+    return squares.sum(0) / total.clamp(min=torch.finfo(norms.dtype).tiny)
+
+
+class RowTargets(NamedTuple):
+    """The norm to which each row is rescaled, and whether its matrix is dense; without heights, one answer for all."""
+
+    norms: Tensor
+    dense: Tensor
+
+
+def row_targets(norms: Tensor, shares: Sequence[float] = (), heights: Sequence[int] = ()) -> RowTargets:
+    """Return the targets of some rows, given each worker's norm of each row."""
+    total = norms.sum(0)
+    target = _target_norms(norms, total, shares)
+    contributors = total / target.clamp(min=torch.finfo(norms.dtype).tiny)  # the effective number of workers
+    if not heights:
+        return RowTargets(target, (contributors.mean() > DENSE * len(norms))[None])
+    least = on_device(tuple(heights), norms.device, norms.dtype) * (DENSE * len(norms))
+    return RowTargets(target, repeated(segment_norms(contributors, heights, 1) > least, heights))
 
 
 def norm_matched_mean(deltas: Tensor, shares: Sequence[float] = (), heights: Sequence[int] = ()) -> Tensor:
     """Return :func:`match_norms` of the workers' mean."""
-    return match_norms(deltas.mean(0), torch.linalg.vector_norm(deltas, dim=-1), shares, heights)
+    targets = row_targets(torch.linalg.vector_norm(deltas, dim=-1), shares, heights)
+    return match_norms(deltas.mean(0), targets, heights)
 
 
-def match_norms(mean: Tensor, norms: Tensor, shares: Sequence[float] = (), heights: Sequence[int] = ()) -> Tensor:
+def match_norms(mean: Tensor, targets: RowTargets, heights: Sequence[int] = ()) -> Tensor:
     """Return the mean, orthogonalized if it is dense, with each row rescaled to the workers' norms for that row."""
-    target, contributors = _target_norms(norms, shares)
     if heights:  # select on the device, so that the host does not wait for it
-        least = on_device(tuple(heights), mean.device, mean.dtype) * (DENSE * len(norms))
-        dense = segment_norms(contributors, heights, 1) > least
-        direction = torch.where(repeated(dense, heights)[:, None], in_blocks(orthogonal_factor, mean, heights), mean)
+        direction = torch.where(targets.dense[:, None], in_blocks(orthogonal_factor, mean, heights), mean)
     else:
-        direction = in_blocks(orthogonal_factor, mean) if contributors.mean() > DENSE * len(norms) else mean.clone()
-    scale = (target / torch.linalg.vector_norm(direction, dim=-1)).nan_to_num_(0.0, 0.0)  # 0 for a row of zeros
+        direction = in_blocks(orthogonal_factor, mean) if targets.dense else mean.clone()
+    scale = (targets.norms / torch.linalg.vector_norm(direction, dim=-1)).nan_to_num_(0.0, 0.0)  # 0 for a row of zeros
     moved = torch.ne(mean, 0, out=torch.empty_like(mean))  # padding and masked weights stay unchanged
     return direction.mul_(scale[:, None]).mul_(moved)
 
@@ -70,6 +86,7 @@ def embedding_step(deltas: Tensor, rms: Tensor, shares: Sequence[float] = ()) ->
     weighted = torch.stack([row * share for row, share in zip(rms, shares, strict=True)]) if shares else rms
     ddp_rms = torch.linalg.vector_norm(weighted, dim=0) / len(deltas)
     step = (deltas * (rms / ddp_rms.clamp(min=tiny))[..., None]).mean(0)
-    limit, _ = _target_norms(torch.linalg.vector_norm(deltas, dim=-1), shares)
+    workers_norms = torch.linalg.vector_norm(deltas, dim=-1)
+    limit = _target_norms(workers_norms, workers_norms.sum(0), shares)
     norms = torch.linalg.vector_norm(step, dim=-1)
     return step.mul_(torch.where(norms > limit, limit / norms, 1)[:, None])

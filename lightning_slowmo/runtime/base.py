@@ -25,6 +25,7 @@ from lightning_slowmo.communication.buckets import (
     precise,
     shared_groups,
 )
+from lightning_slowmo.communication.kept_layouts import forget_layouts
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.costs.model import EXCHANGES
 from lightning_slowmo.runtime.optimizer_probes import proportional
@@ -470,6 +471,7 @@ class Runtime(ABC):
 
     def _release(self) -> None:
         """Drop the views and buffers that are kept between syncs, and with them their hold on a device's memory."""
+        forget_layouts()
 
     def gather_shards(self) -> None:
         """Collective in the node: gather a sharded state on rank 0, which can save it after the groups are closed."""

@@ -32,6 +32,7 @@ from lightning_slowmo.communication.sharding import is_sharded
 from lightning_slowmo.communication.transfer import Transfer
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.kernels import kernels_for_messages
+from lightning_slowmo.profiling import labelled
 from lightning_slowmo.runtime import anchors
 from lightning_slowmo.runtime import fragments as fragment_schedule
 from lightning_slowmo.runtime.all_reduce.base import EXACT, Average, FragmentMean, as_fragment_mean
@@ -186,7 +187,7 @@ class OuterLoop(EnclosingRuntime):
         if sync._is_void and sync._is_void():
             _discard(sync.in_flight)
             return
-        with preserving(self.overwritten.intersection(sync.slices)):
+        with labelled("outer_step"), preserving(self.overwritten.intersection(sync.slices)):
             self._apply(sync)
             self.shards.broadcast(sync.slices)
         if self.base and (self.skip_average or self.base.parameters_identical):
@@ -392,6 +393,7 @@ class OuterLoop(EnclosingRuntime):
         super().finish()
 
     def _release(self) -> None:
+        super()._release()
         self._all_reduce.release()
         if self.outer:  # it refers to the slow state of its last step, and gets it anew for each one
             self.outer.state.clear()

@@ -27,6 +27,7 @@ from lightning_slowmo.communication.sharding import by_sharding
 from lightning_slowmo.compression import Compressor, Identity, Uniform
 from lightning_slowmo.compression.owner_messages import ROW_HEADER
 from lightning_slowmo.kernels.plain import Kernels, RowRule
+from lightning_slowmo.profiling import labelled
 from lightning_slowmo.runtime.all_reduce.base import FragmentMean, hide_overwrites
 from lightning_slowmo.runtime.all_reduce.compressed import bucket_generator
 from lightning_slowmo.runtime.all_reduce.residuals import global_parameters, second_residual
@@ -123,8 +124,9 @@ class _Exchange:
 
     def _reduce_scatter(self) -> Callable[[], Callable[[], None]]:
         """Send the quantized pseudo-gradients to the owners, and return the next phase."""
-        for part in self._parts:
-            part.encode()
+        with labelled("encode"):
+            for part in self._parts:
+                part.encode()
         frame = self._plan.scatter
         self._wait = self._workers.send_to_owners(frame.by_owner.apply(self._buffer), frame.sizes)
         return self._all_gather
@@ -134,8 +136,9 @@ class _Exchange:
         frame, rank = self._plan.gather, self._workers.rank
         fields = self._wait().split_with_sizes(self._plan.scatter.of_owner(rank), 1)
         message, rms = self._buffer.new_empty(frame.sizes[rank]), iter(fields[len(self._parts) :])
-        for part, received, out in zip(self._parts, fields, message.split(frame.of_owner(rank)), strict=False):
-            part.reduce(received, next(rms) if part.plan.is_table else None, out)
+        with labelled("reduce"):
+            for part, received, out in zip(self._parts, fields, message.split(frame.of_owner(rank)), strict=False):
+                part.reduce(received, next(rms) if part.plan.is_table else None, out)
         self._wait = self._workers.gather_from_owners(message, frame.sizes)
         return self._receive
 
@@ -143,8 +146,9 @@ class _Exchange:
         gathered = self._plan.gather.by_owner.undo(self._wait())
         self._buffer[: len(gathered)].copy_(gathered)
         del self._wait  # it holds the tensors of the collective
-        for part in self._parts:
-            part.decode()
+        with labelled("decode"):
+            for part in self._parts:
+                part.decode()
 
 
 class _Part:

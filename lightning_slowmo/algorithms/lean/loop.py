@@ -45,6 +45,9 @@ lazy from lightning_slowmo.algorithms.lean.config import Lean
 FEWEST_BUCKETS, SMALLEST_BUCKET = 8, 3 * 2**22
 """A model's blocks fill this many buckets, unless they would be smaller: an owner's temporaries take three buckets."""
 
+FEWEST_FRAGMENTS, WHOLE_FRAGMENT = 3, 3 * 2**24
+"""With that many fragments, each takes a single bucket up to this size, because a bucket costs a GPU 200 launches."""
+
 FEW_WORKERS = 8
 """Up to this many workers take at least half of SGD's learning rate."""
 
@@ -189,6 +192,8 @@ class LeanLoop(OuterLoop):
         """Return the number of elements from which blocks are divided among several buckets and exchanges."""
         if not self._may_regroup() or self.bucket_numel <= SMALLEST_BUCKET:
             return self.bucket_numel
+        if self.fragments >= FEWEST_FRAGMENTS:
+            return WHOLE_FRAGMENT
         share = sum(p.numel() for p in self.trained_parameters()) // FEWEST_BUCKETS
         return min(self.bucket_numel, max(SMALLEST_BUCKET, share))
 
