@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch import nn
 
-from benchmarks.compute.launches import MODELS, measure
+from benchmarks.compute.launches import MODELS, STRATEGIES, measure
 
 
 @cache
@@ -33,3 +33,11 @@ def test_the_training_thread_waits_for_the_gpu_once_per_sync_and_does_not_encode
     found = counts("lean_at_first", 5)
     assert (total(found, "drains"), total(found, "polls")) == (3, 0)
     assert {kind for kind, where in found if where.startswith("compression/")} == {"background"}
+
+
+def test_lean_takes_at_most_150_launches_per_step_of_gpt2_in_its_first_stage():
+    build, make_optimizer = MODELS["gpt2"]
+    with torch.device("meta"):
+        model = build()
+    found, _ = measure(model, make_optimizer, "lean_at_first")
+    assert total(found, "launches") + total(found, "background") <= 150 * STRATEGIES["lean_at_first"][1]
