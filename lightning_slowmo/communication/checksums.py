@@ -3,7 +3,7 @@
 torch converts a whole tensor before it reduces it in a wider dtype, so such reductions go tile by tile.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from functools import cache, partial, reduce
 from hashlib import sha256, shake_128
 from math import isfinite
@@ -14,6 +14,7 @@ from torch import Tensor
 from torch.nn import Parameter
 
 from lightning_slowmo.communication.buckets import fetched, precise, wait_for
+from lightning_slowmo.communication.layout import consecutive, local_shard
 from lightning_slowmo.communication.packed_weights import readable_parts
 
 TILE, TILE_ON_GPU = 2**18, 2**22
@@ -55,8 +56,26 @@ def checksums(tensors: Iterable[Tensor]) -> Tensor:
 
 def launch_checksums(tensors: Iterable[Tensor]) -> Callable[[], Tensor]:
     """Launch the computation of :func:`checksums`, and return a function that waits for them."""
-    widen, multipliers = _Widener(), cache(_multipliers_on)  # neither stays on a GPU
-    return _launch_folded([_checksum(t, partial(_hash, widen, multipliers)) for t in tensors])
+    hashes_of = partial(_hashes, _Widener(), cache(_multipliers_on))  # neither stays on a GPU
+    totals: dict[int, Tensor] = {}
+    alike: dict[Hashable, list[tuple[int, Tensor]]] = {}  # small tensors, which share their kernels
+    for index, t in enumerate(tensors):
+        if _is_small(t):
+            alike.setdefault((t.shape, t.dtype, t.device), []).append((index, t.detach()))
+        else:
+            totals[index] = _checksum(t, hashes_of)
+    for members in alike.values():
+        for run in consecutive([t.nbytes for _, t in members], HASHED_BYTES):
+            indices, batch = zip(*members[run.start : run.stop], strict=True)
+            rows = torch.stack(batch).contiguous().view(len(batch), -1)
+            totals |= zip(indices, hashes_of(rows.view(torch.int32)).unbind(), strict=True)
+    return _launch_folded([totals[index] for index in range(len(totals))])
+
+
+def _is_small(t: Tensor) -> bool:
+    """Return whether a tensor is plain, and its memory is one tile of whole 32-bit words."""
+    is_plain = type(t) in (Tensor, Parameter) and t.layout is torch.strided and t.dtype in (torch.float32, torch.int64)
+    return is_plain and 0 < t.nbytes <= HASHED_BYTES and local_shard(t) is t
 
 
 def stored_checksums(tensors: Iterable[Tensor]) -> Tensor:
@@ -98,20 +117,25 @@ class _Widener:
         return self._memory[: tile.numel()].view(tile.shape).copy_(tile)
 
 
-def _checksum(t: Tensor, hash_of: Callable[[Tensor], Tensor]) -> Tensor:
+def _checksum(t: Tensor, hashes_of: Callable[[Tensor], Tensor]) -> Tensor:
     parts = (x.view(WORDS[x.itemsize]) for x in readable_parts(t))
-    hashes = (hash_of(tile) for x in parts for tile, _, _ in _tiles(x, HASHED_BYTES // x.itemsize))
+    hashes = (hashes_of(_words(tile)) for x in parts for tile, _, _ in _tiles(x, HASHED_BYTES // x.itemsize))
     return reduce(lambda total, digit: digit.add(total, alpha=ODD), hashes)
 
 
-def _hash(widen: _Widener, multipliers_on: Callable[[torch.device, int], Tensor], tile: Tensor) -> Tensor:
-    """Return the dot product of a tile's 32-bit words with the multipliers."""
+def _words(tile: Tensor) -> Tensor:
+    """Return the memory of a tile as a vector of 32-bit words."""
     raw = tile.contiguous().as_strided([tile.numel()], [1]).view(torch.uint8)
     if len(raw) % 4 or raw.storage_offset() % 4:
         raw = torch.cat([raw, raw.new_zeros(-len(raw) % 4)])
-    words = widen(raw.view(torch.int32))
-    multipliers = multipliers_on(words.device, 1 << max(len(words) - 1, 0).bit_length())[: len(words)]
-    return words.dot(multipliers) if words.is_cpu else words.mul_(multipliers).sum()  # cuBLAS has no integers
+    return raw.view(torch.int32)
+
+
+def _hashes(widen: _Widener, multipliers_on: Callable[[torch.device, int], Tensor], rows: Tensor) -> Tensor:
+    """Return the dot product of the multipliers with a vector of 32-bit words, or with each row of a matrix of them."""
+    words, length = widen(rows), rows.shape[-1]
+    multipliers = multipliers_on(words.device, 1 << max(length - 1, 0).bit_length())[:length]
+    return words @ multipliers if words.is_cpu else words.mul_(multipliers).sum(-1)  # cuBLAS has no integers
 
 
 def _multipliers_on(device: torch.device, count: int) -> Tensor:

@@ -290,8 +290,8 @@ FAULTS = {
     ),
     "a_checksum_ignores_the_order_of_elements": Fault(
         "lightning_slowmo/communication/checksums.py",
-        "return words.dot(multipliers) if",
-        "return words.sum() if",
+        "return words @ multipliers if",
+        "return words.sum(-1) if",
         "tests/engine/test_averaged_model.py::"
         "test_a_checksum_depends_on_the_order_of_elements_and_not_on_the_memory_layout",
     ),
