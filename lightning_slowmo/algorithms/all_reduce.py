@@ -73,7 +73,7 @@ def average_gradients(workers: Workers, optimizer: Optimizer) -> None:
     groups = dense_gradients(workers, optimizer)
     for bucket in buckets(as_one_group(groups), bucket_numel(groups)):
         gradients = Bucket(bucket.parameters, bucket.group, [p.grad for p in bucket.parameters if p.grad is not None])
-        gradients.write(wait_for(workers.mean(gradients.read())))
+        wait_for(workers._average_bucket(gradients))
 
 
 @dataclass(frozen=True)

@@ -571,12 +571,7 @@ def _to_device_of(p: Tensor, offloaded: bool, saved: Tensor) -> Tensor:
 
 def average(workers: Workers, groups: Sequence[Sequence[Tensor]]) -> None:
     """Collective: overwrite tensors with their average over the workers, bucket by bucket."""
-
-    def launch(bucket: Bucket) -> Callable[[], None]:
-        mean = workers.mean(bucket.read())
-        return lambda: bucket.write(mean())
-
-    pipeline(launch(bucket) for bucket in buckets(as_one_group(groups), bucket_numel(groups)))
+    pipeline(map(workers._average_bucket, buckets(as_one_group(groups), bucket_numel(groups))))
 
 
 def learning_rates(optimizer: Optimizer) -> list[float]:
