@@ -10,11 +10,12 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from lightning_slowmo.algorithms.all_reduce import AveragedGradients, dense_gradients
-from lightning_slowmo.communication.buckets import local_tensor, wait_for
+from lightning_slowmo.communication.buckets import Bucket, wait_for
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.costs.model import EXCHANGES, HIDDEN
 from lightning_slowmo.quantized.advice import warn_if_mostly_vectors, warn_of_four_bits
 from lightning_slowmo.quantized.all_reduce import PASSES_PER_STEP, QuantizedAllReduce, ResidualStore, mean_bits
+from lightning_slowmo.quantized.kernels.piece import Placement, Span
 from lightning_slowmo.quantized.precision import check_optimizers, classify, describe, is_elementwise
 from lightning_slowmo.quantized.settings import QuantizedSettings
 from lightning_slowmo.runtime.base import Runtime
@@ -103,6 +104,7 @@ class _SimulatedHook(AveragedGradients):
         self._all_reduce: QuantizedAllReduce | None = None
         self._residuals = ResidualStore()
         self._chosen_for: list[Optimizer] = []
+        self._spans: dict[tuple[torch.dtype, torch.device], tuple[list[int], list[Span]]] = {}  # with their members
 
     def after_backward(self) -> None:
         """All-reduce the gradients."""
@@ -110,9 +112,9 @@ class _SimulatedHook(AveragedGradients):
             return
         used = [p for group in dense_gradients(self.workers, self.optimizer) for p in group]
         held, in_model = self.own_parameters(), [*self.module.parameters()] if self.module else []
-        every, has_gradient = [*dict.fromkeys([*in_model, *held, *used])], set(used)
-        rows = self.workers.gather_objects([p.requires_grad or p in has_gradient for p in every])
-        trained = {id(p): p for p, *flags in zip(every, *rows, strict=True) if any(flags)}
+        every, has_gradient = {id(p): p for p in (*in_model, *held, *used)}, set(map(id, used))
+        rows = self.workers.gather_objects(bytes(p.requires_grad or id(p) in has_gradient for p in every.values()))
+        trained = {id(p): p for p, *flags in zip(every.values(), *set(rows), strict=True) if any(flags)}
         all_reduce, optimizers = self._all_reduce, [*self.given_optimizers, self.optimizer]
         if not all_reduce or self._chosen_for != optimizers or all_reduce.first_group.keys() != trained.keys():
             all_reduce = self._all_reduce = self._new_all_reduce([*trained.values()], optimizers)
@@ -121,13 +123,21 @@ class _SimulatedHook(AveragedGradients):
         self._residuals.begin_pass()
         for dtype, device in dict.fromkeys((p.dtype, p.device) for p in sent):
             parameters = [p for p in sent if (p.dtype, p.device) == (dtype, device)]
-            gradients = [_in_memory_order(p) for p in parameters]
-            bucket = torch.cat([gradient.flatten() for gradient in gradients])
+            gradients = Bucket(parameters, tensors=map(_in_memory_order, parameters))
+            bucket = torch.cat([gradient.flatten() for gradient in gradients.tensors])
             words = all_reduce.draw(self.steps * PASSES_PER_STEP, self.workers.rank, device)
             residuals = self._residuals.of((dtype, device), parameters)
-            all_reduce.average(bucket, all_reduce.spans(parameters), words, self._node, self._peers, residuals)
-            means = bucket.split([gradient.numel() for gradient in gradients])
-            torch._foreach_copy_(gradients, [mean.view_as(g) for mean, g in zip(means, gradients, strict=True)])
+            all_reduce.average(
+                bucket, self._spans_of(all_reduce, parameters), words, self._node, self._peers, residuals
+            )
+            gradients.write(bucket)
+
+    def _spans_of(self, all_reduce: QuantizedAllReduce, parameters: list[Tensor]) -> list[Span]:
+        """Return the spans of a bucket, which are kept for as long as it has the same parameters."""
+        kind, members = (parameters[0].dtype, parameters[0].device), [*map(id, parameters)]
+        if kind not in self._spans or self._spans[kind][0] != members:
+            self._spans[kind] = members, all_reduce.spans(parameters)
+        return self._spans[kind][1]
 
     def _new_all_reduce(self, parameters: list[Tensor], optimizers: list[Optimizer]) -> QuantizedAllReduce:
         """Return an all-reduce with the precision for all of the model's optimizers, and log that."""
@@ -135,6 +145,10 @@ class _SimulatedHook(AveragedGradients):
         self._chosen_for = optimizers
         tables = embedding_tables(self.module) if self.module else set()
         all_reduce = QuantizedAllReduce(self._config, parameters, tables, is_elementwise(kinds))
+        if len(devices := {p.device for p in parameters}) == 1:
+            # The check of a GPU's kernels covers all ranks, so the workers share the first one's.
+            all_reduce._prepare(Placement((1,) * self.workers.size, 1), *devices, {p.dtype for p in parameters})
+        self._spans.clear()
         self._residuals.restart()
         if self.workers.rank == 0 and self.optimizer is optimizers[0]:
             bits = mean_bits({all_reduce: parameters})
@@ -163,4 +177,4 @@ def _in_memory_order(p: Tensor) -> Tensor:
     An unused parameter gets zeros, which it does not keep.
     """
     gradient = torch.zeros_like(p) if p.grad is None else p.grad
-    return local_tensor(gradient.permute(sorted(range(p.dim()), key=p.stride, reverse=True)))
+    return gradient if p.dim() < 2 else gradient.permute(sorted(range(p.dim()), key=p.stride, reverse=True))
