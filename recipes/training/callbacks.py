@@ -46,6 +46,8 @@ class Progress(L.Callback):
         workers: number of workers.
     """
 
+    _reads_weights = False
+
     def __init__(self) -> None:
         self.seconds, self.workers = 0.0, 1
         self._since: float | None = None

@@ -49,6 +49,8 @@ class KeepPace(L.Callback):
         first_steps_per_epoch: the steps per epoch in which the schedule counts; None until they are known.
     """
 
+    _reads_weights = False
+
     def __init__(
         self,
         checkpoint: Mapping[str, Any] | None,

@@ -244,7 +244,7 @@ def test_nothing_stays_on_the_gpu_after_a_fit(workers):
         fitting = trainer(1, strategy, accelerator=PretendAccelerator(), max_epochs=2)
         fitting.fit(Regression(momentum=0.9), data(0, examples=64))
     state = [[*running.state.values()] for engine in strategy.engines for running in engine.runtimes]
-    others = [[own, own.grad] for replica in strategy.replicas for _, own in replica.tensors]
+    others = [[replica.values, replica.gradients] for replica in strategy.replicas]
     others += [[*own.values()] for replica in strategy.replicas for _, name, own in replica.swapped if name == "state"]
     kept = [t for t in tree_leaves([state, others]) if isinstance(t, torch.Tensor)]
     assert len(kept) >= 8 * workers
