@@ -9,14 +9,18 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
+from lightning_slowmo.strategies.simulated import SimulatedMixin
 from recipes.images.batches import Batch
-from recipes.images.captured import CapturedObjective, Objective
+from recipes.images.captured import CapturedObjective, Objective, Turn
 from recipes.images.own_models import OwnModels
 from recipes.training.metrics import batch_weight
 from recipes.training.schedules import scheduled
 
 GRAPHS = ("reduce-overhead", "max-autotune")
 """Modes of ``torch.compile`` that use CUDA graphs."""
+
+PLAIN_OPTIMIZERS = (torch.optim.SGD, torch.optim.Adam, torch.optim.AdamW)
+"""Optimizers that are known to evaluate the loss once per step, before they change any weight."""
 
 SPLITS = ("test", "train_set", "val")
 """Prefixes of the metrics: of the test dataloaders, and of validation."""
@@ -39,8 +43,8 @@ class ImageClassifier(L.LightningModule):
         channels_last: whether the network uses the channels-last memory format, which is faster on some hardware.
         compile: the ``torch.compile`` mode for the training loss, such as ``"default"`` or ``"reduce-overhead"``; None
             disables compilation.
-        capture: whether the forward and backward pass are captured as one CUDA graph, which helps launch-bound
-            networks; see :mod:`recipes.images.captured`.
+        capture: whether the forward and backward pass are captured as a CUDA graph, which helps launch-bound
+            networks and simulated workers; see :mod:`recipes.images.captured`.
 
     Raises:
         ValueError: if ``capture`` is combined with a compile mode that uses CUDA graphs itself.
@@ -77,10 +81,21 @@ class ImageClassifier(L.LightningModule):
                 raise ValueError(
                     f"compile={compile!r} captures graphs by itself. With capture=True use compile='default', or None."
                 )
-            self.objective = CapturedObjective(self.objective, self.network)
+            self.objective = CapturedObjective(self.objective, self.network, self._turn)
 
     def _objective(self, images: Tensor, labels: Tensor) -> Tensor:
         return self.loss(self(images), labels)
+
+    def _turn(self) -> Turn:
+        """Tell the CUDA graphs who calls them. Code other than ours and torch's may change a later worker's inputs."""
+        trainer: Any = self.trainer
+        strategy, batches = trainer.strategy, trainer.accumulate_grad_batches
+        if not isinstance(strategy, SimulatedMixin):
+            return Turn(batches=batches)
+        takes_batch_as_given = type(self).training_step is ImageClassifier.training_step
+        evaluates_first = all(type(optimizer) in PLAIN_OPTIMIZERS for optimizer in trainer.optimizers)
+        is_independent = takes_batch_as_given and evaluates_first and not strategy._repeats_hooks
+        return Turn(strategy.active_worker, is_independent, batches)
 
     def forward(self, images: Tensor) -> Tensor:
         """Return the logits."""
@@ -97,7 +112,7 @@ class ImageClassifier(L.LightningModule):
     def backward(self, loss: Tensor, *args: Any, **kwargs: Any) -> None:
         """Run autograd, or assign the gradients that the CUDA graph computed."""
         if isinstance(self.objective, CapturedObjective):
-            self.objective.backward(share=1 / self.trainer.accumulate_grad_batches)
+            self.objective.backward()
         else:
             super().backward(loss, *args, **kwargs)
 
@@ -132,6 +147,11 @@ class ImageClassifier(L.LightningModule):
     def on_train_end(self) -> None:
         """Keep the workers' own models for the test, since the fit leaves only their average."""
         self._own_models.read(self)
+
+    def teardown(self, stage: str) -> None:
+        """Free the CUDA graphs."""
+        if isinstance(self.objective, CapturedObjective):
+            self.objective.release()
 
     def validation_step(self, batch: Batch, batch_idx: int) -> None:
         """Log the loss and accuracy of a batch."""

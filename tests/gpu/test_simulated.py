@@ -5,10 +5,11 @@ from functools import partial
 import pytest
 import torch
 from torch import nn
+from torch.utils.data import DataLoader, TensorDataset
 
-from lightning_slowmo import SimulatedStrategy, SlowMo
+from lightning_slowmo import Quantized, SimulatedStrategy, SlowMo
 from recipes.images import ImageClassifier
-from recipes.images.captured import CapturedObjective
+from recipes.images.captured import MOST_STREAMS, CapturedObjective
 from recipes.images.data import InMemoryImages
 from recipes.images.networks import small_cnn
 from recipes.training.schedules import constant
@@ -90,13 +91,31 @@ def classify(accelerator, capture, strategy="auto", **options):
 
 @only_on_a_real_gpu
 @pytest.mark.parametrize("options", [{}, {"accumulate_grad_batches": 2, "gradient_clip_val": 0.5}])
-@pytest.mark.parametrize("workers", [1, 3])
+@pytest.mark.parametrize("workers", [1, 3, MOST_STREAMS + 2])
 def test_a_captured_step_trains_as_one_on_the_cpu_does(gpu, workers, options):
     strategies = [SimulatedStrategy(SlowMo(sync_every=3), workers) if workers > 1 else "auto" for _ in range(2)]
     plain = classify("cpu", False, strategies[0], **options)
     captured = classify("gpu", True, strategies[1], **options)
     assert distance(numbers(plain[0]), numbers(captured[0])) < TOLERANCE
     assert plain[1] == pytest.approx(captured[1], abs=100 * TOLERANCE)
+
+
+@only_on_a_real_gpu
+def test_quantized_workers_take_tritons_kernels_and_keep_the_plain_ones_bits(gpu, monkeypatch):
+    def run(kernels):
+        monkeypatch.setenv("SLOWMO_KERNELS", kernels)
+        torch.manual_seed(0)
+        network = nn.Sequential(nn.Flatten(), nn.Linear(192, 64), nn.ReLU(), nn.Linear(64, 10))
+        module = ImageClassifier(network, partial(torch.optim.SGD, lr=0.05), constant)
+        strategy = SimulatedStrategy(Quantized(), WORKERS)
+        fitted = trainer(1, strategy, accelerator="gpu", precision="32-true", max_steps=4, limit_val_batches=0)
+        fitted.fit(module, DataLoader(TensorDataset(torch.randn(96, 3, 8, 8), torch.randint(10, (96,))), 8))
+        pieces = [piece for engine in strategy.engines for piece in engine.runtimes[0]._all_reduce._pieces.values()]
+        return [*module.parameters()], {type(piece).__name__ for piece in pieces}
+
+    (plain, plain_kinds), (fused, fused_kinds) = run("plain"), run("triton")
+    assert (plain_kinds, fused_kinds) == ({"Piece"}, {"TritonPiece"})
+    assert all(map(torch.equal, plain, fused, strict=True))
 
 
 @only_on_a_real_gpu

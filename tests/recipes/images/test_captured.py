@@ -2,6 +2,7 @@
 
 from contextlib import nullcontext
 from functools import partial
+from itertools import count
 from types import SimpleNamespace
 
 import lightning as L
@@ -13,7 +14,7 @@ from torch.utils._pytree import tree_leaves, tree_map_only
 
 from lightning_slowmo import LocalSGD, SimulatedStrategy
 from recipes.images import Digits, ImageClassifier, captured
-from recipes.images.captured import CapturedObjective
+from recipes.images.captured import CapturedObjective, Turn
 from recipes.training.schedules import constant
 
 
@@ -23,6 +24,13 @@ class Recorder(TorchDispatchMode):
     def __init__(self):
         super().__init__()
         self.operations, self.before = [], []
+
+    def on(self, stream):
+        self.stream = stream
+        return self
+
+    def pool(self):
+        return id(self)
 
     def __exit__(self, *error):
         super().__exit__(*error)
@@ -47,6 +55,17 @@ class Recorder(TorchDispatchMode):
                         old.copy_(new)
 
 
+class Stream:
+    """Keeps the events for which it has waited."""
+
+    def __init__(self):
+        self.events = []
+        self.wait_event, self.record_event = self.events.append, object
+
+    def wait_stream(self, other):
+        pass
+
+
 @pytest.fixture
 def recorded(monkeypatch):
     """Let capture work on a CPU, and count how often it is made."""
@@ -56,13 +75,16 @@ def recorded(monkeypatch):
         graphs.append(Recorder())
         return graphs[-1]
 
-    stream = SimpleNamespace(wait_stream=lambda other: None)
+    stream = Stream()
     monkeypatch.setattr(captured, "DEVICE", "cpu")
-    monkeypatch.setattr(torch.cuda, "Stream", lambda device: stream)
+    monkeypatch.setattr(torch.cuda, "Stream", lambda device: Stream())
     monkeypatch.setattr(torch.cuda, "current_stream", lambda device: stream)
     monkeypatch.setattr(torch.cuda, "stream", lambda stream: nullcontext())
     monkeypatch.setattr(torch.cuda, "CUDAGraph", graph)
-    monkeypatch.setattr(torch.cuda, "graph", lambda graph, capture_error_mode: graph)
+    monkeypatch.setattr(torch.cuda, "graph", lambda graph, pool, stream, capture_error_mode: graph.on(stream))
+    monkeypatch.setattr(torch.cuda, "get_rng_state", lambda device: torch.get_rng_state())
+    monkeypatch.setattr(torch.cuda, "memory_reserved", lambda device: 0)
+    monkeypatch.setattr(torch.cuda, "get_device_properties", lambda device: SimpleNamespace(total_memory=2**30))
     return graphs
 
 
@@ -71,10 +93,8 @@ def network():
     return nn.Sequential(nn.Flatten(), nn.Linear(64, 8), nn.BatchNorm1d(8), nn.ReLU(), nn.Linear(8, 10))
 
 
-def fit(capture, strategy, tmp_path, **options):
-    module = ImageClassifier(
-        network(), partial(torch.optim.SGD, lr=0.1, momentum=0.9), constant, capture=capture, label_smoothing=0.1
-    )
+def fit(capture, strategy, tmp_path, kind=ImageClassifier, network=network, optimizer=torch.optim.SGD, **options):
+    module = kind(network(), partial(optimizer, lr=0.1, momentum=0.9), constant, capture=capture, label_smoothing=0.1)
     off = {"logger": False, "enable_checkpointing": False, "enable_progress_bar": False, "enable_model_summary": False}
     options = {"max_epochs": 2, "limit_train_batches": 12} | options
     trainer = L.Trainer(
@@ -103,40 +123,96 @@ def test_a_replayed_step_trains_as_an_eager_one(recorded, workers, options, tmp_
 
     values, loss = fit(False, strategy(), tmp_path, **options)
     others, other_loss = fit(True, strategy(), tmp_path, **options)
-    assert len(recorded) == 1
+    assert len(recorded) == workers
     for name, value in values.items():
         torch.testing.assert_close(others[name], value, rtol=0, atol=1e-6)
     assert float(other_loss) == pytest.approx(float(loss), abs=1e-5)
 
 
-def test_a_step_is_recaptured_for_new_shapes_and_frozen_layers_but_not_for_new_addresses(recorded):
-    module = network()
-    objective = CapturedObjective(lambda images, labels: nn.functional.cross_entropy(module(images), labels), module)
+class Clamps(L.Callback):
+    def on_train_batch_start(self, trainer, module, *_):
+        module.network[1].weight.data.clamp_(-0.05, 0.05)
 
-    def gradients(count):
-        images, labels = torch.randn(count, 1, 8, 8), torch.randint(10, (count,))
+
+class Flips(ImageClassifier):
+    def training_step(self, batch, batch_idx):
+        return super().training_step((batch[0].flip(-1), batch[1]), batch_idx)
+
+
+class ZerosInPlace(torch.optim.SGD):
+    def zero_grad(self):
+        super().zero_grad(set_to_none=False)
+
+
+@pytest.mark.parametrize(
+    ("options", "events"),
+    [
+        ({}, 1),
+        ({"callbacks": [Clamps()]}, 3),
+        ({"kind": Flips}, 3),
+        ({"optimizer": ZerosInPlace}, 3),
+    ],
+    ids=["plain", "a hook changes weights", "the module changes the batch", "an unknown optimizer"],
+)
+def test_graphs_run_side_by_side_unless_their_inputs_may_change_in_between(recorded, options, events, tmp_path):
+    values, others = (
+        fit(capture, SimulatedStrategy(LocalSGD(2), 3), tmp_path, max_epochs=1, limit_train_batches=3, **options)[0]
+        for capture in (False, True)
+    )
+    torch.testing.assert_close(others, values, rtol=0, atol=1e-6)
+    assert len({graph.stream for graph in recorded}) == 3
+    assert len({graph.stream.events[-1] for graph in recorded}) == events
+
+
+def test_graphs_that_draw_random_numbers_share_a_stream(recorded, tmp_path):
+    strategy, short = SimulatedStrategy(LocalSGD(2), 3), {"max_epochs": 1, "limit_train_batches": 2}
+    fit(True, strategy, tmp_path, network=lambda: nn.Sequential(network(), nn.Dropout()), **short)
+    assert len(recorded) == 3
+    assert len({graph.stream for graph in recorded}) == 1
+
+
+def test_streams_are_added_only_while_their_memory_fits(recorded, monkeypatch, tmp_path):
+    reserved = count(step=2**26)  # each capture takes a sixteenth of the GPU
+    monkeypatch.setattr(torch.cuda, "memory_reserved", lambda device: next(reserved))
+    fit(True, SimulatedStrategy(LocalSGD(2), 3), tmp_path, max_epochs=1, limit_train_batches=2)
+    assert len({graph.stream for graph in recorded}) == 2
+
+
+def of_two_batches(module):
+    """The captured loss of a module, whose gradients are accumulated over two batches."""
+    return CapturedObjective(
+        lambda images, labels: nn.functional.cross_entropy(module(images), labels), module, lambda: Turn(batches=2)
+    )
+
+
+def test_a_step_is_recaptured_for_new_shapes_addresses_and_frozen_layers(recorded):
+    module = network()
+    objective = of_two_batches(module)
+
+    def gradients(size):
+        images, labels = torch.randn(size, 1, 8, 8), torch.randint(10, (size,))
         mine = []
         for replayed in (True, False):
             module.zero_grad()
             statistics = module[2].running_mean.clone()
             if replayed:
                 objective(images, labels)
-                objective.backward(share=0.5)
+                objective.backward()
             else:
                 (0.5 * nn.functional.cross_entropy(module(images), labels)).backward()
             mine.append([parameter.grad.clone() for parameter in module.parameters() if parameter.grad is not None])
             assert not torch.equal(module[2].running_mean, statistics)
         torch.testing.assert_close(*mine)
 
-    for made, count in ((1, 4), (1, 4), (2, 6)):
-        gradients(count)
+    for made, size in ((1, 4), (1, 4), (2, 6)):
+        gradients(size)
         assert len(recorded) == made
     module[1].weight.data = module[1].weight.data.clone()
     gradients(6)
-    assert len(recorded) == 2
+    assert len(recorded) == 3
     module[1].requires_grad_(False)
     gradients(6)
-    assert len(recorded) == 3
+    assert len(recorded) == 4
 
 
 def test_warming_up_leaves_buffers_as_they_are(recorded):
@@ -148,7 +224,7 @@ def test_warming_up_leaves_buffers_as_they_are(recorded):
 
 def test_accumulated_gradients_survive_the_next_replay(recorded):
     module = network()
-    objective = CapturedObjective(lambda images, labels: nn.functional.cross_entropy(module(images), labels), module)
+    objective = of_two_batches(module)
     batches = [(torch.randn(4, 1, 8, 8), torch.randint(10, (4,))) for _ in range(2)]
     objective(*batches[0])
     objective.backward()
@@ -159,7 +235,7 @@ def test_accumulated_gradients_survive_the_next_replay(recorded):
     both = [parameter.grad.clone() for parameter in module.parameters()]
     module.zero_grad()
     for batch in batches:
-        nn.functional.cross_entropy(module(batch[0]), batch[1]).backward()
+        (nn.functional.cross_entropy(module(batch[0]), batch[1]) / 2).backward()
     torch.testing.assert_close([parameter.grad for parameter in module.parameters()], both)
 
 
@@ -181,8 +257,7 @@ def test_gradients_have_the_memory_layout_of_their_parameters(recorded):
         torch.testing.assert_close(module.weight.grad, expected)
 
 
-def test_a_replay_copies_and_hands_over_with_one_foreach_operation_per_dtype(recorded, monkeypatch):
-    """On a GPU, a foreach operation on mixed dtypes falls back to one kernel per tensor."""
+def test_a_replay_copies_only_the_batch_and_the_loss(recorded, monkeypatch):
     module = network()
     objective = CapturedObjective(lambda images, labels: nn.functional.cross_entropy(module(images), labels), module)
     batch = torch.randn(4, 64), torch.arange(4)
@@ -191,7 +266,5 @@ def test_a_replay_copies_and_hands_over_with_one_foreach_operation_per_dtype(rec
     with Recorder() as around:
         objective(*batch)
         objective.backward()
-    launched = [(str(function), tree_leaves(arguments)) for function, arguments, _, _ in around.operations]
-    launched = [(name, leaves) for name, leaves in launched if "detach" not in name]
-    assert [name.split(".")[1] for name, _ in launched] == ["_foreach_copy_"] * 4 + ["clone", "_foreach_mul"]
-    assert all(len({t.dtype for t in leaves if isinstance(t, torch.Tensor)}) == 1 for _, leaves in launched)
+    launched = [str(function).split(".")[1] for function, *_ in around.operations]
+    assert [name for name in launched if name != "detach"] == ["copy_", "copy_", "clone"]
