@@ -10,10 +10,11 @@
 A table is a file in conf/table, or in table/ of the folder that --config-dir names.
 
 --launch local trains the runs one after another on this machine and reports at the end. --launch simulated runs all
-workers of a run in one process on one device. With --launch torchrun, start the same command on every node at about the
-same time, in a shared folder. --launch slurm checks all rows and queues one job per run, which requeues itself at its
-time limit; repeat the command to see each run's state, queue the failed ones again, or get the report. On a cluster
-other than the paper's, give --nodes and --processes. Further arguments are config overrides for slowmo-train.
+workers of a run in one process on one device; on a GPU, the papers' image experiments then take bfloat16 and CUDA
+graphs. With --launch torchrun, start the same command on every node at about the same time, in a shared folder.
+--launch slurm checks all rows and queues one job per run, which requeues itself at its time limit; repeat the command
+to see each run's state, queue the failed ones again, or get the report. On a cluster other than the paper's, give
+--nodes and --processes. Further arguments are config overrides for slowmo-train.
 """
 
 import argparse
@@ -40,6 +41,7 @@ from recipes.launching.preflight import ERRORS
 from recipes.launching.sbatch import as_comment
 from recipes.reproduce import start
 from recipes.reproduce.launchers import Launcher, Local, Simulated, Slurm, Torchrun, fitted
+from recipes.reproduce.on_gpu import FAST_SETTINGS, runs_at_a_time
 from recipes.reproduce.options import (
     AS_OPTIONS,
     check_launch,
@@ -71,7 +73,7 @@ def make_parser() -> argparse.ArgumentParser:
     parser.add_argument("--processes", type=positive, help="processes per node (default: the experiment's)")
     parser.add_argument("--workers", default="auto", help="simulated workers per run (default: the experiment's)")
     parser.add_argument(
-        "--parallel", type=positive, metavar="RUNS", help="simulated runs at a time (default: one per GPU)"
+        "--parallel", type=positive, metavar="RUNS", help="simulated runs at a time (default: one or two per GPU)"
     )
     parser.add_argument("--tuned", type=Path, help="tuned.json from slowmo-tune, with each row's hyperparameters")
     parser.add_argument("--rendezvous", default="", help="HOST:PORT of one node, for torchrun")
@@ -144,6 +146,9 @@ def main(arguments: Sequence[str] | None = None) -> None:
         jobs |= dict.fromkeys(of_row, own)
     if len(jobs) > 1 and (refusal := shared_id_error(value_of("logger.wandb.id", a.overrides))):
         parser.error(refusal)
+    used = {word for job in jobs for word in job.overrides}.difference(a.overrides)
+    if a.launch == "simulated" and (fast := [word for word in FAST_SETTINGS.values() if word in used]):
+        print(f"# Fast settings for a GPU, which your own overrides replace: {' '.join(fast)}", flush=True)
     os.environ.setdefault("WANDB_RUN_GROUP", a.table)  # W&B's own variable: with logger=wandb, a table is a group
     os.environ[IN_TABLE] = "1"
     if finished_before := sum(job.done for job in jobs):
@@ -159,7 +164,11 @@ def main(arguments: Sequence[str] | None = None) -> None:
         start.queue(jobs, folder, metrics)
     else:
         start.check_unfinished(jobs, metrics)
-        failed = train_all(start.idle(jobs), a.parallel) if simulated else start.one_by_one(jobs)
+        if simulated:
+            idle = start.idle(jobs)
+            failed = train_all(idle, a.parallel or runs_at_a_time(table.cost, [job for job in idle if not job.done]))
+        else:
+            failed = start.one_by_one(jobs)
         if failed:
             sys.exit(f"Failed: {', '.join(failed)}. See train.log in their folders; the same command retries them.")
     if all(job.done for job in jobs):

@@ -15,6 +15,7 @@ from recipes.configuration.tables import compose_train
 from recipes.launching.import_path import PYTHON, export_recipes
 from recipes.launching.jobs import Job, composed
 from recipes.launching.sbatch import requested_by_user, too_few_gpus
+from recipes.reproduce.on_gpu import fast_settings
 from recipes.reproduce.states import JOB_ID, SLURM_TIMEOUT
 from recipes.storage.migrations.history import has_runs_with
 
@@ -131,6 +132,8 @@ Launcher = Local | Simulated | Torchrun | Slurm
 def fitted(overrides: Sequence[str], given: Sequence[str], folder: Path) -> tuple[str, ...]:
     """Adapt a launcher's overrides to a row, so that a trainer file of the user's choice keeps its settings.
 
+    With the built-in file, a simulated run also gets :func:`~recipes.reproduce.on_gpu.fast_settings`.
+
     Args:
         overrides: the launcher's overrides, which assume a built-in trainer file.
         given: the overrides of the row and of the command line.
@@ -143,7 +146,7 @@ def fitted(overrides: Sequence[str], given: Sequence[str], folder: Path) -> tupl
     is_chosen = choice not in ("cpu", "paper") or any(word.startswith("trainer=") for word in given)
     is_built_in = choice == "simulated" or not (is_own or is_chosen)
     if SIMULATED in overrides and (is_built_in or has_runs_with(SIMULATED, folder)):
-        return tuple(overrides)
+        return *overrides, *fast_settings((*given, *overrides), folder)
     existing = tuple(f"trainer.{key}=" for key in config.trainer)
     return tuple(word if word.startswith(existing) else f"++{word}" for word in overrides if word != SIMULATED)
 
