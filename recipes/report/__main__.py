@@ -235,8 +235,7 @@ def _excerpt(problem: Problem, network: Network | None, target: Target | None) -
 
 def _with_heading(problem: Problem, *paragraphs: str) -> list[str]:
     """Return the paragraphs of a problem's table between its heading and its note."""
-    record = problem.record
-    heading = "## " + escapes.markdown(f"{record.model} on {record.data}, {summary._parameters(problem)}")
+    heading = "## " + escapes.markdown(summary._subject(problem))
     common = [f"All {escapes.markdown(phrase)}." for phrase in problem.shared_phrases()]
     return [heading, *common, *paragraphs, *([f"{summary.NOTE}."] if summary._has_intervals(problem) else [])]
 

@@ -69,7 +69,7 @@ def page(
         problem = _WithRoundedNames(given.groups, given.also, given.paper)
         record = problem.record
         parts.append(f"<h2>{escape(record.model)} on {escape(record.data)}</h2>")
-        about = [summary._parameters(problem)]
+        about = [summary._parameters(problem), *summary._precision(problem)]
         about += [f"all {phrase}" for phrase in problem.shared_phrases()]
         if summary._has_intervals(problem):
             about += [summary.NOTE, *_around_curves(problem)]

@@ -136,6 +136,20 @@ def _parameters(problem: Problem) -> str:
     return f"{low:,} to {higher[-1]:,} parameters" if higher else f"{low:,} parameters"
 
 
+def _precision(problem: Problem) -> list[str]:
+    """Return a phrase with Lightning's name of each precision of the runs; none if their records do not have it."""
+    found = {
+        str(group.settings["trainer.precision"]) for group in problem.groups if "trainer.precision" in group.settings
+    }
+    return [f"precision {' or '.join(sorted(found))}"] if found else []
+
+
+def _subject(problem: Problem) -> str:
+    """Return the model, the data, the size and the precision, for a heading."""
+    record = problem.record
+    return ", ".join([f"{record.model} on {record.data}", _parameters(problem), *_precision(problem)])
+
+
 def target_table(problem: Problem, target: Target) -> list[list[str]]:
     """Return the header and the rows of the costs until a target. The means are over the seeds that reach it."""
     lines = [[f"until {target}", "steps", "MB of payload", f"predicted seconds, {target.network.name}", "seeds"]]
@@ -183,7 +197,7 @@ def latex(problem: Problem, network: Network | None = None) -> str:
     record = problem.record
     shared = [f"{names[place]}: {lines[0][place]}" for place in alike]
     note = [NOTE] if _has_intervals(problem) else []
-    caption = ". ".join([f"{record.model} on {record.data}, {_parameters(problem)}", *shared, *note]) + "."
+    caption = ". ".join([_subject(problem), *shared, *note]) + "."
     cells = [[line[place].translate(LATEX) for place in kept] for line in (names, *lines)]
     tabular = _tabulated(cells, "latex_raw").splitlines()
     rules = iter([r"\toprule", r"\midrule", r"\bottomrule"])  # the style latex_booktabs would escape the cells again
