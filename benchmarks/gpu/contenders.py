@@ -80,7 +80,7 @@ def _local_steps(work: Workload, algorithm: Algorithm) -> Iterator[Module]:
 def _local(algorithm: Algorithm, period: int, last_step: float = inf) -> Contender:
     """Return local steps, which warm up until all parameters have been synced in the period that is timed."""
     training = partial(_local_steps, algorithm=algorithm)
-    return Contender(training, rates=(inf, 10, 1), period=period, warm_up=period + 8, last_step=last_step)
+    return Contender(training, rates=(100, 10, 1), period=period, warm_up=period + 8, last_step=last_step)
 
 
 CONTENDERS = {
@@ -93,5 +93,5 @@ CONTENDERS = {
     "slowmo": _local(SlowMo(sync_every=12), period=12),
     "quantized_2bit": Contender(partial(_quantized, bits=2)),
     "quantized_8bit": Contender(partial(_quantized, bits=8, error_feedback=True)),
-    "powersgd": Contender(_power_sgd, rates=(inf, 10, 1)),
+    "powersgd": Contender(_power_sgd, rates=(100, 10, 1)),
 }
