@@ -1,6 +1,6 @@
 """A quantized all-reduce of the gradients at every step, which in 4 bits sends about a seventh of DDP's bytes."""
 
-from collections.abc import Mapping
+from collections.abc import Hashable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, override
 
@@ -12,12 +12,16 @@ from torch.optim import Optimizer
 from lightning_slowmo.algorithms.all_reduce import AveragedGradients, dense_gradients
 from lightning_slowmo.communication.buckets import Bucket, wait_for
 from lightning_slowmo.communication.workers import Workers
+from lightning_slowmo.costs.bucket_sizes import PIECE
 from lightning_slowmo.costs.model import EXCHANGES, HIDDEN
 from lightning_slowmo.quantized.advice import warn_if_mostly_vectors, warn_of_four_bits
-from lightning_slowmo.quantized.all_reduce import PASSES_PER_STEP, QuantizedAllReduce, ResidualStore, mean_bits
+from lightning_slowmo.quantized.all_reduce import PASSES_PER_STEP, Job, QuantizedAllReduce, ResidualStore, mean_bits
 from lightning_slowmo.quantized.kernels.piece import Placement, Span
+from lightning_slowmo.quantized.kernels.tiles import TILE_BITS
+from lightning_slowmo.quantized.masks import gradient_hooks
 from lightning_slowmo.quantized.precision import check_optimizers, classify, describe, is_elementwise
 from lightning_slowmo.quantized.settings import QuantizedSettings
+from lightning_slowmo.quantized.tables import TableAllReduce
 from lightning_slowmo.runtime.base import Runtime
 from lightning_slowmo.runtime.model_tensors import embedding_tables
 
@@ -39,9 +43,10 @@ class Quantized(QuantizedSettings):
     that is over twice that gap, as after a spike, and one whose gradient is exactly zero, as for a pruned weight.
 
     With 2 bits, ``Q`` scales the rows and columns of each whole tile of 64 × 64 elements, rotates its columns at
-    random, and rounds them to four levels. Edges and thin matrices keep 4 bits, and embedding tables that no dense
-    layer shares keep 8. Rows and columns of zeros stay zero, but single zeros do not. There is no error feedback, so an
-    optimizer that is not known to be elementwise is refused, unless ``error_feedback`` is False.
+    random, and rounds them to four levels. Rows and columns of zeros stay zero, but single zeros do not. So matrices
+    with a gradient hook on all ranks keep 4 bits, as do edges and thin matrices. Embedding tables that no dense layer
+    shares keep 8. There is no error feedback, so an optimizer that is not known to be elementwise is refused, unless
+    ``error_feedback`` is False.
 
     Processes run this as a communication hook of DDP: see :class:`~lightning_slowmo.QuantizedStrategy`. This
     configuration is for simulated workers, which compute the same bits.
@@ -98,13 +103,16 @@ class _SimulatedPeers:
 class _SimulatedHook(AveragedGradients):
     """Does for a simulated worker what DDP and the hook do for a process, with one bucket per dtype."""
 
+    _tables: TableAllReduce
+
     def __init__(self, optimizer: Optimizer, workers: Workers, config: Quantized) -> None:
         super().__init__(optimizer, workers)
         self._config, self._node, self._peers = config, _SimulatedPeers(Workers()), _SimulatedPeers(workers)
         self._all_reduce: QuantizedAllReduce | None = None
         self._residuals = ResidualStore()
         self._chosen_for: list[Optimizer] = []
-        self._spans: dict[tuple[torch.dtype, torch.device], tuple[list[int], list[Span]]] = {}  # with their members
+        self._masked: set[Tensor] = set()
+        self._spans: dict[tuple[torch.dtype, torch.device], tuple[Hashable, list[Span]]] = {}  # with their members
 
     def after_backward(self) -> None:
         """All-reduce the gradients."""
@@ -116,27 +124,45 @@ class _SimulatedHook(AveragedGradients):
         rows = self.workers.gather_objects(bytes(p.requires_grad or id(p) in has_gradient for p in every.values()))
         trained = {id(p): p for p, *flags in zip(every.values(), *set(rows), strict=True) if any(flags)}
         all_reduce, optimizers = self._all_reduce, [*self.given_optimizers, self.optimizer]
-        if not all_reduce or self._chosen_for != optimizers or all_reduce.first_group.keys() != trained.keys():
+        is_due = self._find_masks([*trained.values()]) or self._chosen_for != optimizers
+        if not all_reduce or is_due or all_reduce.first_group.keys() != trained.keys():
             all_reduce = self._all_reduce = self._new_all_reduce([*trained.values()], optimizers)
         # Residuals need the same bucket in every step, so unused parameters then send zeros, as they do under DDP.
         sent = [p for p in held if id(p) in trained] if all_reduce.precision.error_feedback else used
         self._residuals.begin_pass()
+        self._tables.begin_pass()
         for dtype, device in dict.fromkeys((p.dtype, p.device) for p in sent):
             parameters = [p for p in sent if (p.dtype, p.device) == (dtype, device)]
             gradients = Bucket(parameters, tensors=map(_in_memory_order, parameters))
             bucket = torch.cat([gradient.flatten() for gradient in gradients.tensors])
             words = all_reduce.draw(self.steps * PASSES_PER_STEP, self.workers.rank, device)
             residuals = self._residuals.of((dtype, device), parameters)
-            all_reduce.average(
-                bucket, self._spans_of(all_reduce, parameters), words, self._node, self._peers, residuals
-            )
+            spans = self._spans_of(all_reduce, parameters)
+            all_reduce.average(bucket, spans, words, self._node, self._peers, residuals)
+            if self._tables.apart:
+                self._tables.set_aside(parameters, bucket)
+                self._tables.average(words, self._residuals, self._run)
             gradients.write(bucket)
+
+    def _run(self, jobs: Iterable[Job]) -> None:
+        for job in jobs:
+            sum(job(self._node, self._peers))
+
+    def _find_masks(self, parameters: list[Tensor]) -> bool:
+        """Collective: with 2 bits, note the matrices with a gradient hook on all workers, and return if any is new."""
+        if self._config.bits != TILE_BITS:
+            return False
+        rows = self.workers.gather_objects(bytes(bool(gradient_hooks(p)) for p in parameters))
+        masked = {p for p, *flags in zip(parameters, *set(rows), strict=True) if all(flags)} - self._masked
+        self._masked |= masked
+        return bool(masked)
 
     def _spans_of(self, all_reduce: QuantizedAllReduce, parameters: list[Tensor]) -> list[Span]:
         """Return the spans of a bucket, which are kept for as long as it has the same parameters."""
-        kind, members = (parameters[0].dtype, parameters[0].device), [*map(id, parameters)]
+        kind = parameters[0].dtype, parameters[0].device
+        members = *map(id, parameters), self._tables.apart
         if kind not in self._spans or self._spans[kind][0] != members:
-            self._spans[kind] = members, all_reduce.spans(parameters)
+            self._spans[kind] = members, all_reduce.spans(parameters, self._tables.apart)
         return self._spans[kind][1]
 
     def _new_all_reduce(self, parameters: list[Tensor], optimizers: list[Optimizer]) -> QuantizedAllReduce:
@@ -144,10 +170,13 @@ class _SimulatedHook(AveragedGradients):
         check_optimizers(self._config, kinds := classify(optimizers))
         self._chosen_for = optimizers
         tables = embedding_tables(self.module) if self.module else set()
-        all_reduce = QuantizedAllReduce(self._config, parameters, tables, is_elementwise(kinds))
+        all_reduce = QuantizedAllReduce(self._config, parameters, tables, is_elementwise(kinds), self._masked)
+        worker_sizes = (1,) * self.workers.size
+        piece = PIECE["cpu" if parameters[0].is_cpu else "cuda"].most if parameters else 0
+        self._tables = TableAllReduce(all_reduce, parameters, tables, worker_sizes, piece)
         if len(devices := {p.device for p in parameters}) == 1:
             # The check of a GPU's kernels covers all ranks, so the workers share the first one's.
-            all_reduce._prepare(Placement((1,) * self.workers.size, 1), *devices, {p.dtype for p in parameters})
+            all_reduce._prepare(Placement(worker_sizes, 1), devices.pop(), {p.dtype for p in parameters})
         self._spans.clear()
         self._residuals.restart()
         if self.workers.rank == 0 and self.optimizer is optimizers[0]:

@@ -1,5 +1,6 @@
 """Limits the time of calls to the store. torch's client waits forever for a frozen host, whatever its timeout."""
 
+import time
 from collections.abc import Callable
 from datetime import timedelta
 from functools import partial
@@ -58,3 +59,27 @@ class BoundedStore:
         if name.startswith("_"):
             raise AttributeError(name)
         return partial(call_within, self._seconds, getattr(self._store, name))
+
+
+def all_arrive(
+    store: BoundedStore, name: str, size: int, seconds: float, while_waiting: Callable[[float], None] | None = None
+) -> bool:
+    """Return whether all processes arrive before one of them has waited too long. All get the same answer.
+
+    This is no collective: a process may arrive much later than the others, or never.
+
+    Args:
+        store: the store of the processes.
+        name: the place at which the processes arrive, which none passes twice.
+        size: the number of processes.
+        seconds: how long this process waits.
+        while_waiting: a function that is called repeatedly with the seconds that have passed.
+    """
+    start = time.monotonic()
+    arrived = store.add(f"{name}/arrived", 1)
+    while arrived < size and (waited := time.monotonic() - start) < seconds and not store.check([name]):
+        if while_waiting:
+            while_waiting(waited)
+        time.sleep(0.01)
+        arrived = store.add(f"{name}/arrived", 0)
+    return store.compare_set(name, "", "all" if arrived >= size else "some") == b"all"

@@ -59,6 +59,13 @@ class Job:
             raise self.error
 
 
+def start_thread_pool() -> None:
+    """Let torch start its thread pool again after a fork. If two new threads do that at once, one finds no pool."""
+    thread = Thread(target=torch.get_num_threads, name="slowmo-pool", daemon=True)
+    thread.start()
+    thread.join(60)
+
+
 class BackgroundThread(Thread):
     """The thread of one lane, which runs jobs one after another until it is stopped.
 
@@ -74,6 +81,7 @@ class BackgroundThread(Thread):
 
     def __init__(self, groups: Mapping[Any, Any]) -> None:
         super().__init__(name="slowmo-transfer", daemon=True)
+        start_thread_pool()
         self.groups = groups
         self.volumes: list[tuple[int, int]] = []
         self.epilogue: Callable[[], None] | None = None

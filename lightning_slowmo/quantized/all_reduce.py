@@ -1,6 +1,6 @@
 """The collectives of one piece of a bucket: a quantized reduce-scatter and all-gather, within and between nodes."""
 
-from collections.abc import Collection, Hashable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Container, Hashable, Iterable, Iterator, Mapping, Sequence
 from itertools import accumulate
 from typing import Protocol
 
@@ -36,6 +36,10 @@ class Peers(Protocol):
         """Collective: send rows to the first peers, and receive from the first ``senders``; for unequal nodes only."""
 
 
+Job = Callable[[Peers, Peers], Iterator[int]]
+"""Exchanges in the stages of :func:`piece_stages`, given the processes of this node and one process per worker."""
+
+
 class ResidualStore:
     """The error-feedback residuals of a model's buckets on one process.
 
@@ -50,14 +54,14 @@ class ResidualStore:
     def restart(self) -> None:
         """Free the residuals, and count the passes from zero."""
         self._passes, self._keeps = 0, False
-        self._buckets: dict[Hashable, tuple[list[int], dict[Piece, Residuals]]] = {}
+        self._buckets: dict[Hashable, tuple[list[int], dict[Hashable, Residuals]]] = {}
 
     def begin_pass(self, passes_before_rebuild: int = 1) -> None:
         """Count a backward pass."""
         self._passes += 1
         self._keeps = self._passes > passes_before_rebuild
 
-    def of(self, bucket: Hashable, parameters: Iterable[Tensor]) -> dict[Piece, Residuals] | None:
+    def of(self, bucket: Hashable, parameters: Iterable[Tensor]) -> dict[Hashable, Residuals] | None:
         """Return a bucket's residuals, or None if this pass keeps none. They are dropped if its parameters change."""
         if not self._keeps:
             return None
@@ -78,6 +82,7 @@ class QuantizedAllReduce:
         parameters: the trained parameters, in the same order on all ranks.
         tables: the embedding tables that no dense layer shares.
         elementwise: whether all optimizers are known to be elementwise.
+        masked: the matrices whose single zeros must stay zero, and which are therefore not sent in tiles.
     """
 
     def __init__(
@@ -86,7 +91,9 @@ class QuantizedAllReduce:
         parameters: Sequence[Tensor],
         tables: Collection[Tensor] = frozenset(),
         elementwise: bool = True,
+        masked: Collection[Tensor] = frozenset(),
     ) -> None:
+        self._masked = {*map(id, masked)}
         self.seed, self.precision = config.seed, choose_precision(config, elementwise)
         self._group_bits = max(self.precision.bits, 4)  # beside tiles, of the edges and the thin matrices
         widths = {self.precision.bits, self._group_bits, self.precision.table_bits}
@@ -111,14 +118,23 @@ class QuantizedAllReduce:
                 break
         self._fused |= fused
 
-    def spans(self, parameters: Iterable[Tensor]) -> list[Span]:
-        """Return the spans of a bucket with these parameters' gradients."""
+    def spans(self, parameters: Iterable[Tensor], apart: Container[int] = ()) -> list[Span]:
+        """Return the spans of a bucket of these parameters, without the whole groups of those that are ``apart``."""
         spans, start = list[Span](), 0
         for p in parameters:
-            group = self.first_group[id(p)]
-            spans += spans_of(p, start, group, tiled=self.precision.bits == TILE_BITS and not self._in_table(group))
-            start += local_tensor(p).numel()
+            group, length = self.first_group[id(p)], local_tensor(p).numel()
+            if id(p) in apart:
+                rest = length % GROUP
+                spans.append(Span(start + length - rest, rest, None))
+            else:
+                tiled = self.precision.bits == TILE_BITS and not self._in_table(group) and id(p) not in self._masked
+                spans += spans_of(p, start, group, tiled)
+            start += length
         return [span for span in spans if span.length]
+
+    def bits_of(self, parameters: Iterable[Tensor]) -> float:
+        """Return the bits in which some gradients are sent whole, with their scales."""
+        return sum(self._bits_of(span) * span.length for span in self.spans(parameters))
 
     def by_bits(self, spans: Sequence[Span]) -> list[list[Span]]:
         """Divide spans into those of tiles, of groups and of tables. A piece has one number of bits.
@@ -161,7 +177,7 @@ class QuantizedAllReduce:
         words: Tensor,
         node: Peers,
         workers: Peers,
-        residuals: dict[Piece, Residuals] | None = None,
+        residuals: dict[Hashable, Residuals] | None = None,
     ) -> int:
         """Collective: overwrite spans of a bucket with their mean over all processes, as :func:`piece_stages` does.
 
@@ -185,7 +201,7 @@ class QuantizedAllReduce:
         words: Tensor,
         node: Peers,
         workers: Peers,
-        residuals: dict[Piece, Residuals] | None = None,
+        residuals: dict[Hashable, Residuals] | None = None,
     ) -> Iterator[int]:
         """Collective: average the spans of one piece, in the stages of :func:`piece_stages`."""
         if any(0 < span.width < GROUP for span in spans):  # the groups of an edge are consecutive only in a copy
@@ -206,12 +222,20 @@ class QuantizedAllReduce:
         yield from piece_stages(piece, bucket, rounding, node, workers)
 
     def _piece(self, spans: Sequence[Span], dtype: torch.dtype, node: Peers, workers: Peers) -> Piece:
-        place = Placement(self._worker_sizes or (node.size,) * workers.size, node.size, node.rank, workers.rank)
+        place = self._place(node, workers)
         key = tuple(spans), dtype, place
-        if key not in self._pieces:
+        if (piece := self._pieces.get(key)) is None:
             quantizer = self._quantizer_of(next((span for span in spans if span.group is not None), spans[0]))
-            self._pieces[key] = self._fused.get(dtype, Piece)(spans, dtype, place, quantizer)
-        return self._pieces[key]
+            piece = self._pieces[key] = self._fused.get(dtype, Piece)(spans, dtype, place, quantizer)
+        return piece
+
+    def piece_of_table(self, span: Span, dtype: torch.dtype, node: Peers, workers: Peers) -> Piece:
+        """Return a piece with the bits of tables, for a copy of some of their groups. It serves one pass."""
+        quantizer = self._quantizers[self.precision.table_bits]
+        return self._fused.get(dtype, Piece)([span], dtype, self._place(node, workers), quantizer)
+
+    def _place(self, node: Peers, workers: Peers) -> Placement:
+        return Placement(self._worker_sizes or (node.size,) * workers.size, node.size, node.rank, workers.rank)
 
 
 def piece_stages(piece: Piece, bucket: Tensor, rounding: Rounding, node: Peers, workers: Peers) -> Iterator[int]:
@@ -227,7 +251,7 @@ def piece_stages(piece: Piece, bucket: Tensor, rounding: Rounding, node: Peers, 
     On a GPU, the exchanges between workers have a stream of their own, so ``sent`` and ``means`` live until the end.
     """
     with labelled("encode"):
-        gradients = _scatter_shards(piece.split(bucket), node) if piece.hierarchical else bucket  # 1.
+        gradients = scatter_shards(piece.split(bucket), node) if piece.hierarchical else bucket  # 1.
         sent = piece.encode(gradients, rounding) if node.rank < piece.shards else None  # 2.
     del gradients
     yield 0
@@ -240,13 +264,13 @@ def piece_stages(piece: Piece, bucket: Tensor, rounding: Rounding, node: Peers, 
         means = bucket.new_empty(piece.workers, piece.message_bytes, dtype=torch.uint8)
     yield 2 * piece.shards * (piece.workers - 1) * piece.message_bytes
     with labelled("decode"):
-        piece.decode(_gather_shards(means, node, piece.shards), bucket)  # 5.
+        piece.decode(gather_shards(means, node, piece.shards), bucket)  # 5.
 
 
 def mean_bits(parameters: Mapping[QuantizedAllReduce, Sequence[Tensor]]) -> float:
     """Return the bits per element of some all-reduces' parameters, with the scales, and 32 for an exact element."""
-    spans = [(each._bits_of(span), span.length) for each, own in parameters.items() for span in each.spans(own)]
-    return sum(bits * length for bits, length in spans) / max(1, sum(length for _, length in spans))
+    elements = sum(local_tensor(p).numel() for own in parameters.values() for p in own)
+    return sum(each.bits_of(own) for each, own in parameters.items()) / max(1, elements)
 
 
 def _fill_with_words(row: Tensor, generator: torch.Generator) -> None:
@@ -258,14 +282,14 @@ def _fill_with_words(row: Tensor, generator: torch.Generator) -> None:
         row.random_(-(2**31), 2**31, generator=generator)
 
 
-def _scatter_shards(rows: Tensor, node: Peers) -> Tensor:
+def scatter_shards(rows: Tensor, node: Peers) -> Tensor:
     """Collective: return this process's shard from each process of the node, or no rows if it has no shard."""
     if len(rows) < node.size:
         return node._uneven_all_to_all(rows, node.size if node.rank < len(rows) else 0)
     return node.all_to_all(rows) if node.size > 1 else rows
 
 
-def _gather_shards(means: Tensor, node: Peers, shards: int) -> Tensor:
+def gather_shards(means: Tensor, node: Peers, shards: int) -> Tensor:
     """Collective: return the means of all shards. A process without a shard gives only the shape."""
     if node.size == 1:
         return means

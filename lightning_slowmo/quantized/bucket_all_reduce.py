@@ -4,7 +4,7 @@ import warnings
 from collections.abc import Collection, Hashable, Mapping, Sequence
 from functools import partial
 from math import gcd
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -17,14 +17,32 @@ from lightning_slowmo.communication.checksums import _digest
 from lightning_slowmo.communication.process_groups import SyncError, this_machine
 from lightning_slowmo.costs.bucket_sizes import PIECE
 from lightning_slowmo.quantized.advice import warn_of_four_bits
-from lightning_slowmo.quantized.all_reduce import QuantizedAllReduce, ResidualStore, mean_bits
+from lightning_slowmo.quantized.all_reduce import Job, QuantizedAllReduce, ResidualStore, mean_bits
 from lightning_slowmo.quantized.hook_transport import ThreadedTransport, Transport
 from lightning_slowmo.quantized.kernels.piece import Piece, Placement, Span
 from lightning_slowmo.quantized.pass_timer import PassTimer
 from lightning_slowmo.quantized.precision import describe, is_elementwise
 from lightning_slowmo.quantized.settings import QuantizedSettings
 from lightning_slowmo.quantized.spans import cut
+from lightning_slowmo.quantized.tables import TableAllReduce
 from lightning_slowmo.runtime.time_split import TimeSplit
+
+
+class _Plan(NamedTuple):
+    """The pieces of a bucket, which hold while it has these parameters and these tables are apart."""
+
+    members: list[int]
+    apart: frozenset[int]
+    pieces: list[list[Span]]
+    elements: int
+
+
+class _HeldBucket(NamedTuple):
+    """A bucket that waits for its tables, with the futures of its other gradients and of the whole."""
+
+    gradients: Tensor
+    others: Future[Tensor]
+    whole: Future[Tensor]
 
 
 class BucketAllReduce:
@@ -55,19 +73,24 @@ class BucketAllReduce:
         own = next(ranks for ranks in self.workers if group.rank() in ranks)
         self._place = Placement(tuple(map(len, self.workers)), len(own)) if group.size() > 1 else None
         self._piece = piece_numel(parameters)
-        self._pieces: dict[int, tuple[list[int], list[list[Span]]]] = {}
+        self._plans: dict[int, _Plan] = {}
+        self._tables = TableAllReduce(self._all_reduce, parameters, (), [*map(len, self.workers)], self._piece)
+        self._held: list[_HeldBucket] = []
 
     def measure(self, split: TimeSplit) -> None:
         """Collective: time the passes, if there are several workers."""
         if len(self.workers) > 1:
             self.timer = PassTimer(self._transport, max(map(len, self.workers)), split)
 
-    def choose(self, kinds: Mapping[str, bool], tables: Collection[Tensor]) -> None:
+    def choose(self, kinds: Mapping[str, bool], tables: Collection[Tensor], masked: Collection[Tensor]) -> None:
         """Take the precision for some kinds of optimizers, and check its kernels. This precedes the first pass."""
-        self._all_reduce = QuantizedAllReduce(self._config, self._parameters, tables, is_elementwise(kinds))
+        self._all_reduce = QuantizedAllReduce(self._config, self._parameters, tables, is_elementwise(kinds), masked)
+        self._tables = TableAllReduce(
+            self._all_reduce, self._parameters, tables, [*map(len, self.workers)], self._piece
+        )
         if self._place:
             self._all_reduce._prepare(self._place, self.device, self._dtypes)
-        self._pieces.clear()
+        self._plans.clear()
         self.residuals.restart()
 
     @property
@@ -93,6 +116,8 @@ class BucketAllReduce:
                 "only the model, as torch.compile(mode='reduce-overhead') does."
             )
         self._transport._abandon()
+        self._held.clear()
+        self._tables.begin_pass()
         if self.timer:
             self.timer.begin_pass()
         self.residuals.begin_pass(passes_before_rebuild)
@@ -101,6 +126,8 @@ class BucketAllReduce:
     def launch(self, index: int, parameters: Sequence[Tensor], gradients: Tensor, flush: bool = True) -> Future[Tensor]:
         """Collective: start to overwrite a bucket with its mean. All ranks must launch their buckets in one order.
 
+        The future of a bucket with an embedding table may complete only in :meth:`send_tables`.
+
         Args:
             index: the number of the bucket, under which its pieces are kept while its parameters stay the same.
             parameters: the parameters of the bucket.
@@ -108,21 +135,49 @@ class BucketAllReduce:
             flush: False if the future need not complete before the next launch or :meth:`flush`. On nodes of several
                 GPUs, the next bucket then starts within the node while this one is on the link.
         """
-        members, pieces = self._pieces.get(index, ([], []))
-        if members != [*map(id, parameters)]:
-            parts = self._all_reduce.by_bits(self._all_reduce.spans(parameters))
-            pieces = [piece for part in parts for piece in cut(part, self._piece)]
-            self._pieces[index] = [*map(id, parameters)], pieces
+        plan = self._plan(index, parameters)
         vector = gradients.detach()
         vector = torch.view_as_real(vector).view(-1) if vector.is_complex() else vector
         residuals = self.residuals.of(index, parameters)
-        jobs = [partial(self._all_reduce._stages, vector, spans, self._words, residuals=residuals) for spans in pieces]
+        stages = self._all_reduce._stages
+        jobs = [partial(stages, vector, spans, self._words, residuals=residuals) for spans in plan.pieces]
         if self.timer:
-            self.timer.before_launch(vector.numel(), may_be_last=flush)
+            self.timer.before_launch(plan.elements, may_be_last=flush)
         future = self._transport.launch(jobs, gradients)
         if flush:
             self.flush()
-        return future
+        if plan.apart.isdisjoint(plan.members):
+            return future
+        self._tables.set_aside(parameters, vector)
+        self._held.append(_HeldBucket(gradients, future, self._transport.new_future()))
+        return self._held[-1].whole
+
+    def _plan(self, index: int, parameters: Sequence[Tensor]) -> _Plan:
+        members, apart = [*map(id, parameters)], self._tables.apart
+        plan = self._plans.get(index)
+        if plan is None or plan.members != members or plan.apart != apart:
+            spans = self._all_reduce.spans(parameters, apart)
+            pieces = [piece for part in self._all_reduce.by_bits(spans) for piece in cut(part, self._piece)]
+            plan = self._plans[index] = _Plan(members, apart, pieces, sum(span.length for span in spans))
+        return plan
+
+    def send_tables(self) -> None:
+        """Collective: all-reduce the touched rows of the launched buckets' tables, after the backward pass."""
+        if not self._held:
+            return
+        held, self._held = self._held, []
+        elements = self._tables.average(self._words, self.residuals, self._run)
+        if self.timer:
+            self.timer.add_to_last(elements)
+        for bucket in held:
+            bucket.others.wait()
+            bucket.whole.set_result(bucket.gradients)
+
+    def _run(self, jobs: Sequence[Job]) -> None:
+        """Collective: launch jobs and wait for them. On a GPU, only the current stream waits."""
+        future = self._transport.launch(jobs, self._words)
+        self.flush()
+        future.wait()
 
     def flush(self) -> None:
         """Collective: let the futures of all launched buckets complete."""
@@ -131,8 +186,10 @@ class BucketAllReduce:
     def close(self) -> None:
         """Release the threads and the memory, as dropping this object does. Only the attributes stay usable."""
         self._transport.close()
-        self._pieces.clear()
+        self._plans.clear()
         self.residuals.restart()
+        self._held.clear()
+        self._tables.close()
         self._parameters, self.timer = [], None
         vars(self).pop("_words", None)
 

@@ -2,7 +2,7 @@
 
 import inspect
 import weakref
-from collections.abc import Collection, Hashable, Mapping
+from collections.abc import Collection, Hashable, Mapping, Sequence
 from traceback import walk_stack
 from typing import Any, override
 
@@ -18,7 +18,6 @@ from lightning_slowmo.profiling import labelled
 from lightning_slowmo.quantized.accumulation import AccumulationWatch
 from lightning_slowmo.quantized.advice import warn_if_mostly_vectors
 from lightning_slowmo.quantized.bucket_all_reduce import BucketAllReduce, _device_of, log_first_line
-from lightning_slowmo.quantized.precision import OptimizerWatch
 from lightning_slowmo.quantized.settings import QuantizedSettings
 from lightning_slowmo.quantized.timed_hook import TimedHook
 from lightning_slowmo.runtime.model_tensors import embedding_tables
@@ -53,7 +52,7 @@ class QuantizedHook(TimedHook):
         self._measure(self._all_reduce)
         if self._rounds:
             warn_if_mostly_vectors(parameters)
-        self._optimizers = OptimizerWatch(parameters)
+        self._watch(parameters)
         self._model = weakref.ref(model, lambda _: self._close())
         self._previous_bucket: int | None = None
         self._sparse_bytes = self._count = 0
@@ -64,7 +63,7 @@ class QuantizedHook(TimedHook):
     def _apply_choice(self) -> None:
         ddp: Any = self._model()
         all_reduce, kinds = self._all_reduce, self._optimizers.kinds
-        all_reduce.choose(kinds, embedding_tables(ddp.module))
+        all_reduce.choose(kinds, embedding_tables(ddp.module), self._masks.masked)
         log_first_line(self._config, kinds, [len(ranks) for ranks in all_reduce.workers], [all_reduce])
 
     @property
@@ -73,10 +72,10 @@ class QuantizedHook(TimedHook):
         return self._group.size()
 
     @override
-    def _maximum(self, value: int) -> int:
-        values = torch.tensor([value], device=self._all_reduce.device)
-        dist.all_reduce(values, dist.ReduceOp.MAX, group=self._group)
-        return int(values)
+    def _maxima(self, values: Sequence[int]) -> list[int]:
+        maxima = torch.tensor(values, device=self._all_reduce.device)
+        dist.all_reduce(maxima, dist.ReduceOp.MAX, group=self._group)
+        return maxima.tolist()
 
     def _close(self) -> None:
         """Release the threads and the memory. Any further backward pass takes DDP's exact all-reduce."""
@@ -84,7 +83,7 @@ class QuantizedHook(TimedHook):
             self._closed = True
             self._all_reduce.close()
             self._accumulation.release()
-            self._optimizers.close()
+            self._stop_watching()
 
     @override
     def _rebuild(self) -> None:
@@ -131,6 +130,8 @@ class QuantizedHook(TimedHook):
             parameters = bucket.parameters()
             self._accumulation.watch(parameters)
             mean = self._all_reduce.launch(bucket.index(), parameters, gradients, flush=self._may_be_last(bucket))
+        if self._may_be_last(bucket):
+            self._all_reduce.send_tables()
         scale = self._group.size() / self._divisor
         return mean if scale == 1 else mean.then(lambda done: done.value().mul_(scale))
 
@@ -141,7 +142,7 @@ class QuantizedHook(TimedHook):
     def _begin_pass(self) -> None:
         self._divisor = self._find_divisor()
         if not self._closed:
-            self._optimizers.begin_pass()
+            self._check_choice()
             self._choose()
             static_graph = getattr(self._model(), "static_graph", False)
             self._all_reduce.begin_pass(self.passes, passes_before_rebuild=2 if static_graph else 1)

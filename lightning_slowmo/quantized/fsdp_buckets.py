@@ -55,9 +55,10 @@ class Bucket:
             self._future = self.all_reduce.launch(self.index, self.parameters, self._flat)
 
     def finish(self, used: Container[Tensor]) -> None:
-        """Wait for the means, and make them the gradients of the used parameters. On a GPU, only the stream waits."""
+        """Collective: wait for the means, and make them the gradients of the used parameters."""
         flat, future, self._flat, self._future = self._flat, self._future, None, None
-        if future is not None:
+        if future is not None and self.all_reduce:
+            self.all_reduce.send_tables()
             future.wait()
         if flat is None:
             return

@@ -6,7 +6,7 @@ reason, its all-reduce on a mesh with replicas is replaced by one that sends not
 """
 
 from collections import Counter, deque
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from copy import copy
 from enum import IntEnum
@@ -38,7 +38,7 @@ from lightning_slowmo.quantized.model_mesh import (
     fsdp_parameters,
     replicated_modules,
 )
-from lightning_slowmo.quantized.precision import OptimizerWatch, choose_precision, is_elementwise
+from lightning_slowmo.quantized.precision import choose_precision, is_elementwise
 from lightning_slowmo.quantized.settings import QuantizedSettings
 from lightning_slowmo.quantized.timed_hook import TimedHook
 from lightning_slowmo.runtime.model_tensors import embedding_tables
@@ -88,7 +88,7 @@ class QuantizedFSDPHook(TimedHook):
         floats = ((name, p) for name, p in model.named_parameters() if p.is_floating_point() or p.is_complex())
         self._names = {p: name for name, p in floats if p in averaged}
         self._known, self._tables = set(model.parameters()), embedding_tables(model)
-        self._optimizers = OptimizerWatch(self._names)
+        self._watch(self._names)
         self._within_worker: WeakSet[Module] = WeakSet()  # the modules whose FSDP2 does not see the other workers
         if self._replicas.across.size() > 1 and not self._replicated:
             self._within_worker.update(module for module in model.modules() if isinstance(module, FSDPModule))
@@ -163,7 +163,7 @@ class QuantizedFSDPHook(TimedHook):
 
     def _set_precision(self) -> None:
         for all_reduce in self._all_reduces:
-            all_reduce.choose(self._optimizers.kinds, self._tables)
+            all_reduce.choose(self._optimizers.kinds, self._tables, self._masks.masked)
 
     @property
     @override
@@ -171,8 +171,8 @@ class QuantizedFSDPHook(TimedHook):
         return dist.get_world_size()
 
     @override
-    def _maximum(self, value: int) -> int:
-        return self._replicas.maximum([value])[0]
+    def _maxima(self, values: Sequence[int]) -> list[int]:
+        return self._replicas.maximum(values)
 
     @override
     def _rebuild(self) -> None:
@@ -180,7 +180,7 @@ class QuantizedFSDPHook(TimedHook):
             all_reduce.close()
         if self._handles:  # not closed
             self._plan(self._trained)
-            self._optimizers = OptimizerWatch(self._names)
+            self._watch(self._names)
             self._choose_if_given()
 
     @override
@@ -221,7 +221,7 @@ class QuantizedFSDPHook(TimedHook):
     def _close(self) -> None:
         """Remove the hook from its model, and release the threads and the parameters."""
         self._guard.close()
-        self._optimizers.close()
+        self._stop_watching()
         while self._replicated:
             self._replicated.pop().set_custom_all_reduce(None)
         for handle in self._handles:
@@ -246,7 +246,7 @@ class QuantizedFSDPHook(TimedHook):
             self._task = task
         if not self._arrivals:
             check_divide_factors(self._within_worker)
-            self._optimizers.begin_pass()
+            self._check_choice()
             if not self._optimizers.due:
                 self._begin_pass(self._usage.expected(self._buckets))
         self._arrivals[p] += 1

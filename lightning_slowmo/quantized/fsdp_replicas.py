@@ -5,7 +5,6 @@ the Trainer, and otherwise for up to half of the process group's timeout. They t
 in the first step instead.
 """
 
-import time
 from collections.abc import Callable, Sequence
 from secrets import randbits
 from typing import Any
@@ -21,7 +20,7 @@ from lightning_slowmo.communication.checksums import _digest
 from lightning_slowmo.communication.control_plane import _default_store
 from lightning_slowmo.communication.equal_tensors import broadcast, differing_tensors
 from lightning_slowmo.communication.process_groups import SyncError, _new_all_to_all_subgroup, default_backend
-from lightning_slowmo.communication.store import BoundedStore
+from lightning_slowmo.communication.store import BoundedStore, all_arrive
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.quantized.bucket_all_reduce import _device_of
 from lightning_slowmo.quantized.hook_transport import TaggedPeers, _timeout_of
@@ -121,24 +120,20 @@ class Replicas:
         return row.tolist()
 
     def all_arrive(self, name: str, seconds: float, on_long_wait: Callable[[], None] | None = None) -> bool:
-        """Return whether all processes arrive before one of them has waited too long. All get the same answer.
+        """Return whether all processes arrive at ``name`` in time, as :func:`all_arrive` does.
 
-        This is no collective: a process may arrive much later than the others, or never.
-
-        Args:
-            name: the place at which the processes arrive, which none passes twice.
-            seconds: how long this process waits; at most half of the timeout, which others may be using up.
-            on_long_wait: a function that is called once the wait has exceeded :attr:`short_wait`.
+        This process waits for at most half of the timeout, which others may be using up. It calls ``on_long_wait`` once
+        the wait has exceeded :attr:`short_wait`.
         """
-        store, size, start = self._store, dist.get_world_size(), time.monotonic()
-        arrived, seconds = store.add(f"{name}/arrived", 1), min(seconds, self._timeout.total_seconds() / 2)
-        while arrived < size and (waited := time.monotonic() - start) < seconds and not store.check([name]):
+
+        def while_waiting(waited: float) -> None:
+            nonlocal on_long_wait
             if on_long_wait and waited > self.short_wait:
                 on_long_wait()
                 on_long_wait = None
-            time.sleep(0.01)
-            arrived = store.add(f"{name}/arrived", 0)
-        return store.compare_set(name, "", "all" if arrived >= size else "some") == b"all"
+
+        seconds = min(seconds, self._timeout.total_seconds() / 2)
+        return all_arrive(self._store, name, dist.get_world_size(), seconds, while_waiting)
 
     def sum_in_worker(self, value: int) -> int:
         """Collective: return the sum over this worker's processes."""

@@ -4,7 +4,7 @@ On a GPU, the work is queued on streams of high priority, and the host never wai
 multiples of 16 bytes, which NCCL copies fastest.
 """
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -23,8 +23,10 @@ from torch.futures import Future
 from lightning_slowmo.communication.direct import receive_and_send
 from lightning_slowmo.communication.process_groups import TIMEOUT, SyncError, _backend_of, _new_all_to_all_subgroup
 from lightning_slowmo.communication.sockets import keep_connections_alive
+from lightning_slowmo.communication.transfer import start_thread_pool
 from lightning_slowmo.communication.wait_clock import Moment
-from lightning_slowmo.quantized.pipeline import Pipeline, Stages, allows_overlap, hook_streams
+from lightning_slowmo.quantized.all_reduce import Job
+from lightning_slowmo.quantized.pipeline import Pipeline, allows_overlap, hook_streams
 
 TAGS = range(2**30, 2**31 - 1)
 """The tags of the hooks' messages, far above those that a user's own sends on the same group are likely to have."""
@@ -90,9 +92,6 @@ class _Shared:
 
 _shared: WeakKeyDictionary[Any, _Shared] = WeakKeyDictionary()
 
-Job = Callable[[CollectivePeers, CollectivePeers], Stages]
-"""An all-reduce in stages, as a function of the processes of this node and of one process per worker."""
-
 
 class Transport:
     """Collective: connect the processes within each worker, and those with the same rank in each worker.
@@ -147,7 +146,7 @@ class Transport:
         completes only in the next call that has a job, or in :meth:`_flush`.
         """
         node, across = self._peers
-        future = Future[Tensor](devices=[self.device])
+        future = self.new_future()
         if self._overlaps and jobs:
             self._pipeline = self._pipeline or Pipeline(self.device)
             for job in jobs:
@@ -161,6 +160,10 @@ class Transport:
                 self.sent += sum(job(node, across))
             future.set_result(result)
         return future
+
+    def new_future(self) -> Future[Tensor]:
+        """Return a future for a tensor on the device."""
+        return Future[Tensor](devices=[self.device])
 
     def _flush(self) -> None:
         """Collective: queue what remains of the launched jobs, so that all their futures complete."""
@@ -199,6 +202,7 @@ class ThreadedTransport(Transport):
 
     def __init__(self, group: Any, workers: Sequence[Sequence[int]], device: torch.device) -> None:
         super().__init__(group, workers, device)
+        start_thread_pool()
         self._threads = ThreadPoolExecutor(self.in_flight, "slowmo-hook")
         self._lock = Lock()
 
@@ -212,6 +216,10 @@ class ThreadedTransport(Transport):
 
     def _mark_end(self) -> None:
         """Leave that to the threads."""
+
+    def new_future(self) -> Future[Tensor]:
+        """Return a future for a tensor on the CPU."""
+        return Future()
 
     def launch(self, jobs: Sequence[Job], result: Tensor) -> Future[Tensor]:
         """Queue jobs for the threads. All ranks start them in the same order, so the oldest can always finish."""

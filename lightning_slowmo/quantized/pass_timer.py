@@ -18,7 +18,8 @@ from torch import Tensor
 
 from lightning_slowmo.communication.buckets import fetched
 from lightning_slowmo.communication.wait_clock import Moment
-from lightning_slowmo.quantized.hook_transport import CollectivePeers, Transport
+from lightning_slowmo.quantized.all_reduce import Peers
+from lightning_slowmo.quantized.hook_transport import Transport
 from lightning_slowmo.quantized.pipeline import Stages
 from lightning_slowmo.runtime.time_split import Interval, TimeSplit
 
@@ -80,6 +81,11 @@ class PassTimer:
             current.of_last = elements
             current.first = current.first or current.last
 
+    def add_to_last(self, elements: int) -> None:
+        """Note further elements that have been sent after the last bucket's launch."""
+        self._passes[-1].elements += elements
+        self._passes[-1].of_last += elements
+
     def _measure(self, each: Pass) -> tuple[Interval, float]:
         """Return a pass's interval and the seconds of its transfers; NaN if its marks do not tell."""
         start, self._previous_end = self._previous_end, each.end
@@ -89,9 +95,7 @@ class PassTimer:
         in_flight = min(in_flight, tail * each.elements / max(each.of_last, 1))
         return Interval(1, seconds - waiting, waiting, each.sent), in_flight
 
-    def _gather(
-        self, message: Tensor, arrived: list[Callable[[], Tensor]], node: CollectivePeers, across: CollectivePeers
-    ) -> Stages:
+    def _gather(self, message: Tensor, arrived: list[Callable[[], Tensor]], node: Peers, across: Peers) -> Stages:
         """Collective: all-gather the rows within each node, and then between the nodes."""
         own = message.to(self._transport.device, non_blocking=True)
         rows = own.new_zeros(self._largest_node, len(own))
