@@ -202,7 +202,7 @@ class Bucket:
         if self._is_on(device):
             torch._foreach_add_(self.tensors, pieces, alpha=alpha)
             return
-        for t, piece in zip(self.tensors, pieces, strict=True):
+        for t, piece in _in_short_parts(self.tensors, pieces):
             t.copy_(t.to(device).add_(piece, alpha=alpha))
 
     def add_to(self, x: Tensor, alpha: float = 1) -> Tensor:
@@ -210,7 +210,7 @@ class Bucket:
         if self._is_on(x.device):
             torch._foreach_add_(self.pieces(x), self.tensors, alpha=alpha)
             return x
-        for piece, t in zip(self.pieces(x), self.tensors, strict=True):
+        for t, piece in _in_short_parts(self.tensors, self.pieces(x)):
             piece.add_(t.to(x.device), alpha=alpha)
         return x
 
@@ -221,6 +221,16 @@ class Bucket:
         """Return views of a vector in the shapes of the tensors."""
         pairs = zip(x.split_with_sizes(self.sizes), self.tensors, strict=True)
         return [piece if t.dim() == 1 else piece.view_as(t) for piece, t in pairs]
+
+
+def _in_short_parts(tensors: Sequence[Tensor], pieces: Sequence[Tensor]) -> Iterator[tuple[Tensor, Tensor]]:
+    """Pair offloaded tensors with their pieces of a vector, cut so that a GPU needs room for only a few rows."""
+    for t, piece in zip(tensors, pieces, strict=True):
+        if t.numel() <= LARGEST:
+            yield t, piece
+        else:
+            rows = max(1, LARGEST // t[0].numel())
+            yield from zip(t.split(rows), piece.split(rows), strict=True)
 
 
 def bucket_numel(groups: Iterable[Sequence[Tensor]]) -> int:

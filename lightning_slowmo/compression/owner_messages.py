@@ -20,7 +20,7 @@ ROW_HEADER = torch.bfloat16
 """The dtype of the numbers that are sent for each row of an embedding table."""
 
 WHOLE_BUCKET = 2**26
-"""The elements that a GPU quantizes at a time. Smaller tiles would save no memory: an owner decodes whole buckets."""
+"""The elements that a GPU quantizes at a time unless its memory is short: each tile costs 17 launches."""
 
 
 class OwnerMessages:
@@ -31,7 +31,10 @@ class OwnerMessages:
         blocks: the indices of the blocks of each worker that owns any, by rank.
         sizes: the bytes of each worker's message.
         nbytes: the bytes of all messages.
+        gpu_tile: the elements that a GPU quantizes at a time. It changes no byte.
     """
+
+    gpu_tile = WHOLE_BUCKET
 
     def __init__(
         self, compressor: Compressor, lengths: Sequence[int], owners: Sequence[int], workers: int, dtype: torch.dtype
@@ -51,7 +54,7 @@ class OwnerMessages:
     def of_owner(self, rank: int) -> OwnerMessages:
         """Return the format of one owner's message, for a vector of only its blocks."""
         lengths = tuple(self.segments[rank])
-        return owner_messages(self.compressor, lengths, (0,) * len(lengths), 1, self.dtype)
+        return owner_messages(self.compressor, lengths, (0,) * len(lengths), 1, self.dtype, self.gpu_tile)
 
     def encode(self, x: Tensor, out: Tensor, generator: torch.Generator | None = None) -> None:
         """Write the concatenated messages to ``out``, and leave the compression error in ``x``."""
@@ -113,8 +116,15 @@ class UniformMessages(OwnerMessages):
     compressor: Uniform
 
     def __init__(
-        self, compressor: Uniform, lengths: Sequence[int], owners: Sequence[int], workers: int, dtype: torch.dtype
+        self,
+        compressor: Uniform,
+        lengths: Sequence[int],
+        owners: Sequence[int],
+        workers: int,
+        dtype: torch.dtype,
+        gpu_tile: int,
     ) -> None:
+        self.gpu_tile = gpu_tile
         self.header = ROW_HEADER if isinstance(compressor, RowUniform) else dtype
         super().__init__(compressor, lengths, owners, workers, dtype)
         rows = row_counts(lengths, self.compressor.bucket)
@@ -134,7 +144,7 @@ class UniformMessages(OwnerMessages):
             codes += -codes % GROUP
         self._steps_by_owner = Rearrangement(step_moves, steps, steps)
         self._codes_by_owner = Rearrangement(code_moves, steps * self.compressor.bucket, codes, zeros_in_source=False)
-        self._table = Table(compressor, [lengths], steps, gpu_tile=WHOLE_BUCKET)
+        self._table = Table(compressor, [lengths], steps, gpu_tile=gpu_tile)
         self._paddings: dict[range, Rearrangement] = {}
 
     def _packed(self, groups: int) -> int:
@@ -163,6 +173,10 @@ class UniformMessages(OwnerMessages):
 
     def decode_batches(self, messages: Tensor, batches: Sequence[range]) -> Iterator[Tensor]:
         """See :class:`OwnerMessages`. Each batch is decoded when it is needed, so that it is in a CPU's cache."""
+        if messages.is_cuda and [*batches] == [range(len(self.lengths))]:  # by tiles, and without keeping the codes
+            shape = len(messages), self.starts[-1]
+            yield self._table.dequantize(*self._unpack(messages), messages.new_empty(shape, dtype=self.dtype))
+            return
         w, codes = self._unpack(messages)
         for blocks in batches:
             rows = slice(self._first_rows[blocks.start], self._first_rows[blocks.stop])
@@ -188,9 +202,14 @@ _uniform_messages = lru_cache(maxsize=4096)(UniformMessages)
 
 
 def owner_messages(
-    compressor: Compressor, lengths: tuple[int, ...], owners: tuple[int, ...], workers: int, dtype: torch.dtype
+    compressor: Compressor,
+    lengths: tuple[int, ...],
+    owners: tuple[int, ...],
+    workers: int,
+    dtype: torch.dtype,
+    gpu_tile: int = WHOLE_BUCKET,
 ) -> OwnerMessages:
     """Return the wire format of a compressor; the arguments are those of :class:`OwnerMessages`."""
     if isinstance(compressor, Uniform):
-        return _uniform_messages(compressor, lengths, owners, workers, dtype)
+        return _uniform_messages(compressor, lengths, owners, workers, dtype, gpu_tile)
     return OwnerMessages(compressor, lengths, owners, workers, dtype)

@@ -3,9 +3,10 @@
 import pytest
 import torch
 
+from benchmarks.emulated_gpu.device import CARD, Pretend
 from lightning_slowmo import Identity, Uniform
 from lightning_slowmo.compression import TopK
-from lightning_slowmo.compression.owner_messages import owner_messages
+from lightning_slowmo.compression.owner_messages import WHOLE_BUCKET, owner_messages
 from tests.on_workers import on_workers, simulate
 
 LENGTHS, OWNERS = (700, 1, 64, 1031, 9), (3, 0, 3, 1, 0)
@@ -29,6 +30,24 @@ def test_each_owner_decodes_what_the_compressor_makes_of_its_blocks_and_the_rest
         *blocks, together = wire.of_owner(rank).decode_batches(message.repeat(2, 1), [*singly, range(len(own))])
         assert torch.equal(torch.cat(blocks, 1), together)
         assert torch.equal(together, torch.cat([expected.split(LENGTHS)[index] for index in own]).repeat(2, 1))
+
+
+@pytest.mark.parametrize("tile", [2**11, WHOLE_BUCKET])
+@pytest.mark.parametrize("bits", [1, 3, 8])
+def test_a_gpu_sends_and_decodes_the_bits_of_a_cpu_in_tiles_of_any_size(bits, tile):
+    lengths = (40, 100, 64, 12) * 15  # enough runs for an index, and padding in most
+    owners = tuple(index % 3 for index in range(len(lengths)))
+    wire = owner_messages(Uniform(bits, 32, fit_range=True), lengths, owners, 3, torch.float32, tile)
+
+    def round_trip(device):
+        x = torch.randn(sum(lengths), generator=torch.Generator().manual_seed(0)).to(device)
+        messages, owned = torch.empty(wire.nbytes, dtype=torch.uint8, device=device), wire.of_owner(0)
+        wire.encode(x, messages)
+        (received,) = owned.decode_batches(messages[: owned.nbytes].repeat(3, 1), [range(len(owned.lengths))])
+        return [t.cpu() for t in (messages, x, wire.decode(messages, torch.empty_like(x)), received)]
+
+    with Pretend():
+        assert all(map(torch.equal, round_trip(CARD), round_trip("cpu"), strict=True))
 
 
 def exchange(workers):

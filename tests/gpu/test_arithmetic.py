@@ -39,6 +39,7 @@ BRANCHES = {
     "kernels/orthogonalize.py": "test_newton_schulz_gives_singular_values_of_at_most_one",
     "runtime/all_reduce/chunks.py": "test_matrices_of_similar_widths_are_reduced_together_as_they_are_alone",
     "compression/rearrangement.py": "tests/compression/test_rearrangement.py",
+    "compression/owner_messages.py": "tests/compression/test_owner_messages.py",
     "compression/packing.py": "tests/compression/test_packing.py",
     "compression/quantizers.py": "test_a_table_in_one_tile_gives_the_bits_of_many_tiles",
     "communication/kept_layouts.py": "tests/communication/test_kept_layouts.py",

@@ -12,6 +12,7 @@ from torch import nn
 from benchmarks.emulated_gpu.device import CARD, OnCard, Pretend
 from benchmarks.emulated_gpu.streams import PretendWithStreams
 from lightning_slowmo import QPRSGD, DiLoCo, Engine, Lean, SparseLoCo, Stages, Uniform, Workers, together
+from lightning_slowmo.communication import buckets
 from lightning_slowmo.kernels.orthogonalize import orthogonal_factor
 from tests.harness import run
 
@@ -72,6 +73,16 @@ def compare_with_offload(rank):
 @pytest.mark.processes
 def test_offloading_leaves_nothing_on_the_gpu_and_changes_no_bit():
     run(2, compare_with_offload)
+
+
+def test_a_large_offloaded_tensor_is_added_by_rows_with_the_same_bits(monkeypatch):
+    monkeypatch.setattr(buckets, "LARGEST", 10)
+    state, x = torch.randn(7, 4, generator=torch.Generator().manual_seed(0)), torch.linspace(0, 1, 28)
+    with Pretend():
+        offloaded = buckets.Bucket([state.to(CARD)], tensors=[state.clone()])
+        offloaded.add(x.to(CARD, copy=True), 0.3)
+        found = offloaded.add_to(x.to(CARD, copy=True), -1).cpu()
+    assert torch.equal(found, x - state.flatten().add(x, alpha=0.3))
 
 
 def lines_of_one_sync(blocks):

@@ -17,8 +17,9 @@ from lightning_slowmo.algorithms.lean.progress import is_thin
 from lightning_slowmo.communication.buckets import Bucket, precise
 from lightning_slowmo.communication.layout import WHOLE, consecutive, local_shard
 from lightning_slowmo.compression import Compressor, Uniform
-from lightning_slowmo.compression.owner_messages import ROW_HEADER, RowUniform, owner_messages
+from lightning_slowmo.compression.owner_messages import ROW_HEADER, WHOLE_BUCKET, RowUniform, owner_messages
 from lightning_slowmo.compression.rearrangement import Rearrangement
+from lightning_slowmo.compression.table import GPU_TILE
 from lightning_slowmo.kernels.owned_blocks import OwnedBlocks
 from lightning_slowmo.runtime.all_reduce.owned_ranges import OwnedRanges, Ownership
 from lightning_slowmo.runtime.all_reduce.residuals import ERRORS, first_residual
@@ -79,7 +80,8 @@ class BucketPlan:
         if self.is_table and isinstance(compressor, Uniform):
             compressor = RowUniform(compressor.bits, width, compressor.fit_range)
         dtype = precise(bucket.tensors[0].dtype)
-        self.wire = owner_messages(compressor, tuple(lengths), tuple(ranks), workers.size, dtype)
+        tile = GPU_TILE if loop._offload else WHOLE_BUCKET
+        self.wire = owner_messages(compressor, tuple(lengths), tuple(ranks), workers.size, dtype, tile)
         self.owned = OwnedBlocks(self.wire.of_owner(workers.rank), widths) if widths else None
         heights = (sum(self.wire.segments.get(rank, ())) // width for rank in range(workers.size))
         self.rms_sizes = [height * ROW_HEADER.itemsize * self.is_table for height in heights]
