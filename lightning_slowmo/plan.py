@@ -375,6 +375,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     print(f"\nThe times include the syncs' computation, {source}.")
     precision = "4 bits" if bits == 4 else "8 bits with error feedback"
     print(f"With --optimizer {given.optimizer}, quantized chooses {precision}.")
+    print("The model is assumed to have only wide matrices; slowmo-compare counts its tables, vectors and thin ones.")
     if interconnect:
         print(_describe_interconnect(interconnect))
     print("Bandwidth and bytes are those of the link between one worker, which is a node or a site, and the others.")

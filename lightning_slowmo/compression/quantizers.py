@@ -173,6 +173,10 @@ class Uniform(Compressor):
         return torch.mul(levels, w[..., None], out=w.new_empty(codes.shape) if out is None else out)
 
 
+THREE_BITS = Uniform(bits=3, fit_range=True)
+"""The quantizer of ``lean``."""
+
+
 def _largest_magnitudes(rows: Tensor) -> Tensor:
     if rows.is_cpu:  # two reductions are faster there than the norm, or than allocating the absolute values
         return torch.maximum(rows.amax(-1), -rows.amin(-1))

@@ -10,7 +10,7 @@ communication, a step takes::
     T + max(0, 8 * bytes per step / bandwidth + (round trips * latency - h T) / steps between syncs)
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from math import inf, log2
 from typing import Any, Literal, NamedTuple
 
@@ -295,6 +295,7 @@ def plan(
     *,
     node_bandwidth: float | None = None,
     bits: int = 4,
+    names: Iterable[str] = TRAFFIC,
 ) -> dict[str, dict[str, float]]:
     """Estimate each preset's step time and bytes sent per worker and step, fastest first.
 
@@ -302,15 +303,16 @@ def plan(
     ones, and ``at_first`` uses the initial periods. ``costs``, such as those of :func:`costs_on`, are added to
     ``step``; leave them out if that contains the syncs' computation. With a ``node_bandwidth``, workers are nodes of
     eight GPUs, each of which sends that many bits per second to the others. It counts only for ``quantized``: DDP's
-    all-reduce within a node is a part of ``step``. ``bits`` are those of ``quantized``. See :func:`seconds` for the
-    other arguments.
+    all-reduce within a node is a part of ``step``. ``bits`` are those of ``quantized``, and ``names`` the presets to
+    estimate. See :func:`seconds` for the other arguments.
 
     Example:
         >>> plan(1e6, step=0.1, workers=2, bandwidth=32e6, latency=0)["slowmo"]
         {'step': 0.183..., 'sent': 333333.3...}
     """
     rows, link = {}, (params, workers, bandwidth, latency)
-    for name, (default, exchange, payload) in TRAFFIC.items():
+    for name in names:
+        default, exchange, payload = TRAFFIC[name]
         every = sync_every if sync_every and default >= 12 else default
         if at_first and name in AT_FIRST:
             every = min(every, AT_FIRST[name][0])

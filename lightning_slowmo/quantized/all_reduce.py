@@ -16,7 +16,7 @@ from lightning_slowmo.quantized.kernels.piece import Piece, Placement, Residuals
 from lightning_slowmo.quantized.kernels.piece_check import checked_kernels
 from lightning_slowmo.quantized.kernels.tiles import TILE_BITS
 from lightning_slowmo.quantized.precision import choose_precision
-from lightning_slowmo.quantized.settings import QuantizedSettings
+from lightning_slowmo.quantized.settings import BitsAlone, QuantizedSettings
 from lightning_slowmo.quantized.spans import groups_of, spans_of
 
 PASSES_PER_STEP = 2**20
@@ -87,7 +87,7 @@ class QuantizedAllReduce:
 
     def __init__(
         self,
-        config: QuantizedSettings,
+        config: QuantizedSettings | BitsAlone,
         parameters: Sequence[Tensor],
         tables: Collection[Tensor] = frozenset(),
         elementwise: bool = True,

@@ -99,6 +99,11 @@ class BucketAllReduce:
         return self._transport.sent
 
     @property
+    def touched(self) -> dict[Tensor, float]:
+        """For each embedding table, the share of its groups that recent passes have touched; 1 if that is unknown."""
+        return {p: self._tables.touched[id(p)] for p in self._parameters if id(p) in self._tables.touched}
+
+    @property
     def kernels(self) -> set[str]:
         """The names of the kernels that this process takes for its gradients."""
         return {self._all_reduce._fused.get(dtype, Piece).name for dtype in self._dtypes}

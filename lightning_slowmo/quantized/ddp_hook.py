@@ -115,6 +115,11 @@ class QuantizedHook(TimedHook):
         return self._all_reduce._parameters
 
     @property
+    @override
+    def _touched(self) -> Mapping[Tensor, float]:
+        return self._all_reduce.touched
+
+    @property
     def _volume(self) -> SyncReport:  # type: ignore[override]
         sent = self.bytes_sent
         return SyncReport(sent, sent, count=self._count, payload_bytes=sent)

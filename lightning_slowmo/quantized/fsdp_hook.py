@@ -6,7 +6,7 @@ reason, its all-reduce on a mesh with replicas is replaced by one that sends not
 """
 
 from collections import Counter, deque
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from copy import copy
 from enum import IntEnum
@@ -164,6 +164,11 @@ class QuantizedFSDPHook(TimedHook):
     def _set_precision(self) -> None:
         for all_reduce in self._all_reduces:
             all_reduce.choose(self._optimizers.kinds, self._tables, self._masks.masked)
+
+    @property
+    @override
+    def _touched(self) -> Mapping[Tensor, float]:
+        return {table: share for each in self._all_reduces for table, share in each.touched.items()}
 
     @property
     @override

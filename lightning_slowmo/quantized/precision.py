@@ -23,7 +23,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from lightning_slowmo.communication.process_groups import TIMEOUT
 from lightning_slowmo.communication.store import BoundedStore
 from lightning_slowmo.quantized.kernels.tiles import TILE_BITS
-from lightning_slowmo.quantized.settings import QuantizedSettings
+from lightning_slowmo.quantized.settings import BitsAlone, QuantizedSettings
 from lightning_slowmo.runtime.wrapped_optimizers import members, with_members
 
 ELEMENTWISE = re.compile(
@@ -50,7 +50,7 @@ class Precision(NamedTuple):
     error_feedback: bool
 
 
-def choose_precision(config: QuantizedSettings, elementwise: bool) -> Precision:
+def choose_precision(config: QuantizedSettings | BitsAlone, elementwise: bool) -> Precision:
     """Return the precision under optimizers that are all known to be elementwise, or under any others.
 
     Example:

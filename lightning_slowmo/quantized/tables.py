@@ -40,6 +40,7 @@ class TableAllReduce:
         piece_numel: the most elements of a piece.
 
     Attributes:
+        touched: by the ``id`` of each table, a moving average of the share of its groups that a pass touches.
         apart: the ``id`` of each table whose whole groups this pass leaves out of its bucket's pieces.
     """
 
@@ -61,6 +62,8 @@ class TableAllReduce:
         is_worthwhile = len(worker_sizes) > 1 and all_reduce.bits_of(own) >= WORTHWHILE * total
         self._shares = {id(p): all_reduce.bits_of([p]) / total for p in own if is_worthwhile}
         self._blocks = {id(p): [*self._blocks_of(p)] for p in own if is_worthwhile}
+        self.touched = {id(p): 1.0 for p in parameters if p in tables}
+        self._searches = Counter[int]()
         self._passes = 0
         self._dense_passes = Counter[int]()
         self._gradients: dict[Block, Tensor] = {}
@@ -121,8 +124,10 @@ class TableAllReduce:
         touched = dict(zip(blocks, flags, strict=True))
         for table in {block.table for block in blocks}:
             count = sum(np.count_nonzero(touched[block]) for block in self._blocks[table])
-            is_dense = count > DENSE * sum(block.groups for block in self._blocks[table])
-            self._dense_passes[table] = self._dense_passes[table] + 1 if is_dense else 0
+            share = count / sum(block.groups for block in self._blocks[table])
+            self._dense_passes[table] = self._dense_passes[table] + 1 if share > DENSE else 0
+            self._searches[table] += 1
+            self.touched[table] += (share - self.touched[table]) / min(self._searches[table], RETRY_PASSES)
         return touched
 
     def _lay_out(self, blocks: list[Block], touched: Mapping[Block, np.ndarray], device: torch.device) -> list[Layout]:

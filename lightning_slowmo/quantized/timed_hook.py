@@ -1,7 +1,7 @@
 """What the hooks of DDP and of FSDP2 report of their time."""
 
 from abc import abstractmethod
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property
 from weakref import WeakMethod
@@ -10,12 +10,10 @@ import torch.distributed as dist
 from lightning_utilities.core.rank_zero import rank_zero_warn
 from torch import Tensor
 
-from lightning_slowmo.communication.sharding import is_sharded
 from lightning_slowmo.costs.advice import Setting
-from lightning_slowmo.costs.model import HOOKS
 from lightning_slowmo.quantized.bucket_all_reduce import BucketAllReduce
 from lightning_slowmo.quantized.kernels.tiles import TILE_BITS
-from lightning_slowmo.quantized.precision import is_elementwise
+from lightning_slowmo.quantized.run_setting import setting_of
 from lightning_slowmo.quantized.saved_state import ResumableHook
 from lightning_slowmo.runtime.report import SyncReport
 from lightning_slowmo.runtime.time_split import TimeSplit
@@ -70,17 +68,16 @@ class TimedHook(ResumableHook):
     def _averaged(self) -> Collection[Tensor]:
         """The parameters whose gradients are all-reduced."""
 
+    @property
+    @abstractmethod
+    def _touched(self) -> Mapping[Tensor, float]:
+        """For each embedding table, the share of its groups that a pass sends."""
+
     def _setting(self) -> Setting:
         assert self._timed
-        return Setting(
-            HOOKS[self._config.bits == TILE_BITS],
-            sum(p.numel() for p in self._averaged),
-            len(self._timed.workers),
-            "cpu" if self._timed.device.type == "cpu" else "gpu",
-            is_elementwise(self._optimizers.kinds),
-            is_sharded(self._averaged),
-            steps=0,  # another strategy would start anew
-        )
+        name = "quantized_2bit" if self._config.bits == TILE_BITS else "quantized"
+        workers = len(self._timed.workers)
+        return setting_of(name, [*self._averaged], workers, self._optimizers.kinds, self._touched, self._masks.masked)
 
 
 def report_of(hooks: Sequence[TimedHook]) -> SyncReport:

@@ -13,10 +13,11 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy import ndarray
 
-from lightning_slowmo.costs.advice import NEGLIGIBLE, Setting, advice
+from lightning_slowmo.costs.advice import NEGLIGIBLE, Measured, Setting, advice
 from lightning_slowmo.runtime.report import SyncReport
 
-log = logging.getLogger("lightning.pytorch")
+log = logging.getLogger("lightning.pytorch.time_split")
+"""A logger below Lightning's, so that a program which silences Lightning's banners can keep the explanation."""
 
 UNSETTLED_STEPS = 12
 """The first steps, which compile and allocate. The explanation during a run leaves them out."""
@@ -122,6 +123,7 @@ class TimeSplit:
             rank, host = self.places[int(computing.argmax())]
             clauses.append(f"Rank {rank} on {host} is the slowest, and leaves the fastest idle for {100 * idle:.0f} %")
         if rate and seconds >= FEWEST_SECONDS:
-            clauses.append(advice(self._setting(), (seconds - link_wait) / own.steps, seconds / own.steps, rate))
+            step = Measured((seconds - link_wait) / own.steps, seconds / own.steps, own.sent / own.steps, rate)
+            clauses.append(advice(self._setting(), step))
         second = ". ".join(filter(None, clauses))
         return f"{first} {second}." if second else first

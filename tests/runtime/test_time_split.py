@@ -14,17 +14,19 @@ from torch.nn.parallel import DistributedDataParallel
 
 from lightning_slowmo import SyncReport, Workers, local_steps
 from lightning_slowmo.costs.advice import Setting
+from lightning_slowmo.runtime import time_split
 from lightning_slowmo.runtime.time_split import Interval, TimeSplit
 from lightning_slowmo.strategies.fit.sync_log import hook_metrics
 from tests.harness import run
 from tests.on_workers import simulate
 
-SETTING = Setting("quantized", 135_000_000, 2, "gpu", elementwise=True, sharded=False, steps=0)
+PAYLOADS = {"quantized": 75e6, "quantized_2bit": 42e6, "lean": 52e6}
+SETTING = Setting("quantized", 135_000_000, 2, "gpu", elementwise=True, sharded=False, steps=0, payloads=PAYLOADS)
 
 
 @pytest.fixture
 def lines(monkeypatch):
-    logger, handler = logging.getLogger("lightning.pytorch"), BufferingHandler(100)
+    logger, handler = time_split.log, BufferingHandler(100)
     monkeypatch.setattr(logger, "handlers", [handler])
     monkeypatch.setattr(logger, "isEnabledFor", lambda level: True)
     return lambda: [record.getMessage() for record in handler.buffer]
@@ -60,7 +62,8 @@ def test_the_explanation_comes_once_without_the_first_steps_and_again_at_the_end
     assert so_far == (
         "So far, this process has computed for 11 % of its time, and waited 22 % for other ranks and 67 % for the "
         "link, which has reached 100 Mbit/s. Rank 8 on second is the slowest, and leaves the fastest idle for 22 %. "
-        'With strategy="lean", it would be an estimated 3.0 times as fast.'
+        'With strategy="lean", it would be an estimated 2.4 times as fast, for 2.4 GB more memory and perhaps some '
+        "loss."
     )
     assert in_all.startswith("In all, this process has computed for 47 %")
 

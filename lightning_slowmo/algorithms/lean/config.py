@@ -21,7 +21,8 @@ from lightning_slowmo.algorithms.lean.loop import LeanLoop
 from lightning_slowmo.algorithms.lean.schedule import PERIODS, LeanSchedule
 from lightning_slowmo.checks import check, check_fraction, check_integer, check_rate
 from lightning_slowmo.communication.workers import Workers
-from lightning_slowmo.compression import Compressor, Uniform
+from lightning_slowmo.compression import Compressor
+from lightning_slowmo.compression.quantizers import THREE_BITS
 from lightning_slowmo.costs.period_tuner import SHORTEST
 from lightning_slowmo.runtime.base import Runtime
 from lightning_slowmo.runtime.outer_loop import OuterOptimizer
@@ -85,7 +86,7 @@ class Lean(DiLoCo):
     outer_lr: float = 1.0
     outer_momentum: float | Ramp | None = 0.0
     outer_optimizer: OuterOptimizer | None = None
-    compressor: Compressor | None = Uniform(bits=3, fit_range=True)  # noqa: RUF009
+    compressor: Compressor | None = THREE_BITS
     overlap: int | Stages | None = None  # type: ignore[assignment]
     fragments: int | None = None
     keep_local: float | Literal["auto"] = "auto"

@@ -4,13 +4,17 @@ import time
 from typing import NamedTuple
 
 import numpy as np
+from torch import Tensor
 
-from lightning_slowmo.communication.sharding import is_sharded
+from lightning_slowmo.communication.buckets import local_tensor
 from lightning_slowmo.communication.wait_clock import WAITS
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.costs.advice import Setting
 from lightning_slowmo.engine.replica import Replica
-from lightning_slowmo.quantized.precision import classify, is_elementwise
+from lightning_slowmo.quantized.masks import gradient_hooks
+from lightning_slowmo.quantized.precision import classify
+from lightning_slowmo.quantized.run_setting import setting_of
+from lightning_slowmo.runtime.model_tensors import embedding_tables
 from lightning_slowmo.runtime.time_split import Interval, TimeSplit
 
 
@@ -34,12 +38,14 @@ class SyncTimer:
     def __init__(self, replica: Replica, workers: Workers) -> None:
         self._replica, self._workers = replica, workers
         self._last: Reading | None = None
+        self._touched: dict[Tensor, Tensor | float] = {}  # in the first step; a GPU's is read only for the advice
         self.split = TimeSplit(self._setting, logs=workers.control is not None and workers.control.rank() == 0)
         self.split.places = [*enumerate(workers.hosts)]
 
     def after_step(self) -> None:
         """Start the clock, unless it runs."""
         if self._last is None and self._workers.hosts and self._workers.size > 1:
+            self._touched = {table: _touched_rows(table) for table in embedding_tables(self._replica.module)}
             self._last = self._read()
 
     def end_interval(self) -> tuple[Interval, list[float]]:
@@ -62,13 +68,17 @@ class SyncTimer:
         return Reading(self._replica.steps, time.perf_counter(), WAITS.waited, self._workers.sent, WAITS.in_flight)
 
     def _setting(self) -> Setting:
-        replica, parameters = self._replica, self._replica.parameters()
-        return Setting(
-            replica.settings._preset or type(replica.settings).__name__.lower(),
-            sum(p.numel() for p in parameters),
-            self._workers.size,
-            "gpu" if any(p.is_cuda for p in parameters) else "cpu",
-            is_elementwise(classify(replica.optimizers)),
-            is_sharded(parameters),
-            replica.steps,
-        )
+        replica = self._replica
+        name = replica.settings._preset or type(replica.settings).__name__.lower()
+        touched = {table: min(1.0, self._workers.size * float(share)) for table, share in self._touched.items()}
+        parameters = replica.parameters()
+        masked = {p for p in parameters if gradient_hooks(p)}
+        optimizers = classify(replica.optimizers)
+        return setting_of(name, parameters, self._workers.size, optimizers, touched, masked, replica.steps)
+
+
+def _touched_rows(table: Tensor) -> Tensor | float:
+    """Return the share of a table's rows that have a gradient on this worker, or 1 if the gradient is gone."""
+    if table.grad is None or table.grad.is_sparse or not (rows := local_tensor(table.grad)).numel():
+        return 1.0
+    return rows.any(1).float().mean()
