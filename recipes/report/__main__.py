@@ -214,6 +214,7 @@ def _section(problem: Problem, network: Network | None, target: Target | None) -
     if by_base := summary.slowmo_table(problem):
         paragraphs.append(summary.as_markdown(by_base))
     lines = [*summary.slowmo_lines(problem), *summary.optimizer_lines(problem), *summary.order_lines(problem)]
+    lines += summary.time_lines(problem)
     paragraphs += _bullets([*summary._best_folders(problem), *lines, *summary._validation_lines(problem)])
     if target is not None:
         paragraphs += [summary.as_markdown(summary.target_table(problem, target)), summary.target_note(problem, target)]

@@ -107,7 +107,7 @@ def _results(
     parts = [_table([summary.head(problem, network), *summary.rows(problem, network)])]
     if by_base := summary.slowmo_table(problem):
         parts.append(_table(by_base))
-    lines_below = *summary.optimizer_lines(problem), *summary.order_lines(problem)
+    lines_below = *summary.optimizer_lines(problem), *summary.order_lines(problem), *summary.time_lines(problem)
     parts.append(_list([*summary._best_folders(problem), *lines_below, *summary._validation_lines(problem)]))
     pairs = summary.slowmo_lines(problem)
     parts.append(_list(pairs) if len(pairs) <= MOST_LINES else _folded("With and without SlowMo", _list(pairs)))

@@ -44,6 +44,9 @@ _RULE = r"\hline"
 NOTE = "± is a 95 % confidence interval over seeds (Student's t); differences are paired by seed"
 """The note below each table that has an interval."""
 
+PARTS_OF_TIME = "sync/computing_seconds", "sync/rank_wait_seconds", "sync/link_wait_seconds"
+"""The logged seconds since the previous entry."""
+
 _MOST_BASES = 6
 """Number of bases above which a search compares a row only with the best of them."""
 
@@ -347,6 +350,21 @@ def optimizer_lines(problem: Problem) -> list[str]:
     for base, group in sorted(pairs, key=lambda pair: place[pair[0]]):
         if place[base] < place[group] and (found := difference(group.values, base.values)):  # all-reduce comes first
             lines.append(f"{problem.name(group)} vs. {problem.name(base)}: {_signed(found, base.mean)}.")
+    return lines
+
+
+def time_lines(problem: Problem) -> list[str]:
+    """Return a sentence with the parts of the first worker's time, for each row whose runs have measured them."""
+    lines = []
+    for group in problem.groups if len(problem.groups) <= search.MOST_ROWS else ():
+        logged = [entry for run in group.runs for entry in run.history.values()]
+        seconds = [sum(entry.get(name, 0.0) for entry in logged) for name in PARTS_OF_TIME]
+        if 0 < sum(seconds) < math.inf:
+            computing, ranks, link = (f"{100 * part / sum(seconds):.0f} %" for part in seconds)
+            lines.append(
+                f"{problem.name(group)} has computed for {computing} of its time, and waited {ranks} for other ranks "
+                f"and {link} for the link."
+            )
     return lines
 
 

@@ -21,6 +21,7 @@ from omegaconf import DictConfig, OmegaConf
 
 import lightning_slowmo
 from lightning_slowmo.commands.progress_bar import LIGHTNING_LOGGERS
+from lightning_slowmo.runtime import time_split
 from recipes.configuration import arguments, credentials, environment, hydra_versions
 from recipes.configuration.config import instantiated
 from recipes.configuration.settings import differing, settings, with_seed
@@ -129,6 +130,7 @@ def silence_libraries() -> None:
     """Hide Lightning's banners, and warnings that only library authors can act on; ``python -W default`` shows them."""
     for name in LIGHTNING_LOGGERS:
         logging.getLogger(name).setLevel(logging.WARNING)
+    time_split.log.setLevel(logging.INFO)
     if in_table():
         os.environ.setdefault("WANDB_SILENT", "true")
     if not sys.warnoptions:

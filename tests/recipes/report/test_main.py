@@ -75,6 +75,13 @@ def test_runs_that_differ_in_the_seed_alone_are_one_row(outputs, problem):
 
 
 @pytest.mark.processes
+def test_the_parts_of_the_time_are_stated_for_the_rows_that_have_measured_them(outputs, problem):
+    (line,) = [line for line in summary.time_lines(problem) if line.startswith("local_sgd ")]
+    assert sum(map(int, re.findall(r"(\d+) %", line))) == pytest.approx(100, abs=2)
+    assert not [line for line in summary.time_lines(problem) if line.startswith("ddp ")]
+
+
+@pytest.mark.processes
 def test_an_override_that_only_one_of_many_rows_lacks_is_stated_once(outputs, tmp_path):
     run_all({tmp_path / "ddp": ["strategy=ddp", "seed=1", COMMON[0]]})
     folders = [tmp_path, *(outputs / f"{name}_1" for name in ("local_sgd", "sgp", "slowmo_sgp"))]
