@@ -17,7 +17,7 @@ from lightning_slowmo.commands.check.fits import check_fits
 from lightning_slowmo.commands.check.job import Job, find_job, launcher, named_node, start_processes
 from lightning_slowmo.commands.check.kernels import check_kernels
 from lightning_slowmo.commands.check.monitor import Monitor
-from lightning_slowmo.commands.check.options import UNCONFIRMED, make_parser
+from lightning_slowmo.commands.check.options import CONFIRMED, make_parser
 from lightning_slowmo.commands.check.ranks import check_ranks
 from lightning_slowmo.commands.check.shortened import HOOK, TILED_HOOK
 from lightning_slowmo.commands.check.syncs import check_syncs
@@ -34,7 +34,7 @@ def check(options: argparse.Namespace, job: Job) -> None:
     _silence_lightning()
     monitor = Monitor(job, options.timeout)
     monitor.say(f"slowmo-check of {', '.join(options.presets)}, processes_per_worker={options.processes_per_worker}")
-    monitor.say(UNCONFIRMED)
+    monitor.say(CONFIRMED)
     ranks = check_ranks(monitor)
     nodes = [rank.node for rank in ranks]
     with monitor.step("forming the workers", "start as many processes on each node, or change --processes-per-worker."):
@@ -75,6 +75,8 @@ def _silence_lightning() -> None:
     for name in ("lightning.pytorch", "lightning.fabric", "pytorch_lightning", "lightning_fabric"):
         logging.getLogger(name).setLevel(logging.WARNING)
     warnings.filterwarnings("ignore", module=r"(pytorch_)?lightning(_fabric)?\.")
+    # Lightning builds DDP on a side stream, and DDP keeps the nodes that it creates there. "ddp" has this warning too.
+    warnings.filterwarnings("ignore", "The AccumulateGrad node's stream does not match")
 
 
 def parse(arguments: Sequence[str] | None) -> argparse.Namespace:

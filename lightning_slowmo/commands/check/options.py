@@ -10,7 +10,7 @@ from lightning_slowmo.costs.quantities import count
 DEFAULT_PRESETS = "slowmo", "lean", "slowmo_osgp", "qprsgd", "quantized"
 """A blocking all-reduce, a compressed one in the background, gossip, a quantized ring, and DDP's quantized hook."""
 
-UNCONFIRMED = "The limits were chosen on an emulated GPU. No real GPU has confirmed them yet."
+CONFIRMED = "The limits were chosen on an emulated GPU. Of real ones, only an NVIDIA H200 has confirmed them."
 
 
 def preset(text: str) -> str:
@@ -39,7 +39,7 @@ def make_parser() -> argparse.ArgumentParser:
         "slowmo-check",
         description="Verify lightning-slowmo on this machine's GPUs, or on two CPU processes. Under torchrun or srun, "
         "verify it on that job's nodes. With MASTER_ADDR, MASTER_PORT and NODE_RANK, start it on each node.",
-        epilog=UNCONFIRMED,
+        epilog=CONFIRMED,
     )
     add = parser.add_argument
     add("presets", nargs="*", type=preset, default=DEFAULT_PRESETS, metavar="PRESET",

@@ -27,7 +27,7 @@ def test_two_processes_pass_and_leave_no_files(tmp_path):
     endings, (first, second) = run_check(tmp_path, "slowmo")
     assert endings == [PASSED] * 2, first + second
     assert [line.split()[1] for line in first.splitlines() if line.startswith("Stage")] == ["1", "2", "3", "4"]
-    assert "No real GPU has confirmed them yet." in first
+    assert "only an NVIDIA H200 has confirmed them." in first
     assert (first.splitlines()[-1], second) == ("All checks passed.", "")
     assert not [*(tmp_path / "checkpoints").iterdir()]
 
