@@ -14,6 +14,7 @@ from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+import torch
 
 from benchmarks.gpu.card import make_parser, store
 from lightning_slowmo.commands.check.options import DEFAULT_PRESETS
@@ -22,14 +23,18 @@ COMMAND = "slowmo-check"
 
 
 class TestRows:
-    """A plugin of pytest that stores each test's outcome when it arrives."""
+    """A plugin of pytest that stores each test's outcome when it arrives, and the number of tests."""
 
     def __init__(self, given: argparse.Namespace) -> None:
         self.given = given
 
+    def pytest_sessionstart(self, session: pytest.Session) -> None:
+        self.session = session
+
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
         if report.when == "call" or not report.passed:
-            store(self.given, {"check": report.nodeid, "outcome": report.outcome, "seconds": report.duration})
+            row = {"check": report.nodeid, "outcome": report.outcome, "seconds": report.duration}
+            store(self.given, row | {"tests": self.session.testscollected})
 
 
 def run_tests(given: argparse.Namespace) -> bool:
@@ -42,9 +47,11 @@ def run_tests(given: argparse.Namespace) -> bool:
 def run_command(given: argparse.Namespace, environment: dict[str, str]) -> bool:
     """Return whether ``slowmo-check`` has passed. It limits its own waits."""
     start = time.monotonic()
-    command = [sys.executable, "-m", "lightning_slowmo.commands.check", *given.presets]
+    backend = torch.distributed.get_default_backend_for_device(given.device)
+    command = [sys.executable, "-m", "lightning_slowmo.commands.check", "--backend", backend, *given.presets]
     passed = subprocess.run(command, env=environment).returncode == 0
-    store(given, {"check": COMMAND, "outcome": "passed" if passed else "failed", "seconds": time.monotonic() - start})
+    outcome = "passed" if passed else "failed"
+    store(given, {"check": COMMAND, "outcome": outcome, "seconds": time.monotonic() - start, "backend": backend})
     return passed
 
 

@@ -45,8 +45,12 @@ class MirrorGroup(dist.ProcessGroup):
 
     def allreduce(self, tensors: Sequence[Tensor], options: Any) -> dist.Work:
         (x,) = tensors
-        factor = self._size if options.reduceOp == dist.ReduceOp.SUM else 1
-        return self.link.carry(all_reduce_bytes(x.nbytes, self._size), lambda: x.mul_(factor), x)
+
+        def deliver() -> None:
+            if options.reduceOp == dist.ReduceOp.SUM:  # a mean or a maximum of equal values is that value
+                x.mul_(self._size)
+
+        return self.link.carry(all_reduce_bytes(x.nbytes, self._size), deliver, x)
 
     def broadcast(self, tensors: Sequence[Tensor], options: Any) -> dist.Work:
         (x,) = tensors

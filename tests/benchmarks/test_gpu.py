@@ -2,21 +2,27 @@
 
 import subprocess
 import sys
+from contextlib import closing
 from pathlib import Path
+from types import SimpleNamespace
+from unittest.mock import patch
 
 import psutil
 import pytest
 import torch
 
+from benchmarks.emulated_gpu.device import CARD
+from benchmarks.emulated_gpu.streams import PretendWithStreams, Stream
 from benchmarks.gpu import programs, step_times
 from benchmarks.gpu.__main__ import run_side_by_side
 from benchmarks.gpu.contenders import ALONE, CONTENDERS
-from benchmarks.gpu.link import Link
-from benchmarks.gpu.mirror import mirrored_peers
+from benchmarks.gpu.link import LATENCY, Link
+from benchmarks.gpu.mirror import mirrored_peers, mirrored_workers
 from benchmarks.gpu.programs import Result, fault_of
 from benchmarks.gpu.task import Outcome, Run
 from benchmarks.gpu.workloads import build
 from benchmarks.result_rows import read_rows
+from lightning_slowmo import Engine, Lean, SlowMo
 from tests.harness import busy, run_trainers
 from tests.preloaded import python
 
@@ -59,6 +65,7 @@ def test_the_checks_store_a_row_for_each_test_and_one_for_the_command(tmp_path):
     subprocess.run([python(), "-m", "benchmarks.gpu.checks", *options], cwd=ROOT, check=True, timeout=280)
     rows = read_rows(tmp_path / "rows")
     assert {row["check"]: row["outcome"] for row in rows} == {f"{test}[emulated]": "passed", "slowmo-check": "passed"}
+    assert [row["tests"] for row in rows if "tests" in row] == [1]
     assert {(row["card"], row["python"]) for row in rows} == {(None, sys.version.split()[0])}
 
 
@@ -118,6 +125,52 @@ def weights_after_three_steps(rank):
 def test_ddp_among_mirror_images_trains_as_one_process_does():
     (weights,) = run_trainers(1, weights_after_three_steps)
     assert torch.equal(weights["ddp"], weights[ALONE])
+
+
+def recorded(stream):
+    """Return an event of the emulated GPU, which has always been reached."""
+    copy = Stream()
+    copy.wait_stream(stream)
+    return SimpleNamespace(query=lambda: True, wait=lambda: torch.cuda.current_stream(CARD).wait_stream(copy))
+
+
+def syncs_on_the_emulated_gpu(rank):
+    with (
+        PretendWithStreams() as card,
+        patch.object(Stream, "record_event", recorded, create=True),
+        patch("benchmarks.gpu.hold.hold") as hold,
+    ):
+        link = Link(CARD)
+        link.gbit = 1
+        with mirrored_peers(4, link):
+            for algorithm in (SlowMo(sync_every=2), Lean(sync_every=2)):
+                with closing(mirrored_workers(CARD)) as workers:
+                    weight = torch.nn.Parameter(torch.randn(500, 100).to(CARD))
+                    optimizer = torch.optim.SGD([weight], 0.1)
+                    engine = Engine(algorithm, [optimizer], workers)
+                    for _ in range(4):
+                        weight.grad = weight.detach().sin()
+                        engine.after_backward()
+                        optimizer.step()
+                        engine.after_step()
+                    engine.finish()
+    return card.races, max(call.args[0] for call in hold.call_args_list)
+
+
+def test_on_a_gpu_the_link_holds_a_stream_for_as_long_as_the_bytes_need_and_causes_no_race():
+    pytest.importorskip("triton")
+    ((races, longest),) = run_trainers(1, syncs_on_the_emulated_gpu)
+    assert not races
+    assert longest == pytest.approx(LATENCY + 2 * 3 / 4 * 50_000 * 32 / 1e9)
+
+
+def test_the_kernel_that_holds_a_stream_compiles():
+    pytest.importorskip("triton")
+    from benchmarks.compute.absent_gpu import compiling_for
+    from benchmarks.gpu.hold import _spin
+
+    with compiling_for("sm_90"):
+        assert "globaltimer" in _spin.run(50_000, grid=(1,), warmup=True, num_warps=1).asm["ptx"]
 
 
 def test_every_strategy_is_timed_with_the_bytes_that_it_sends(tmp_path):
