@@ -8,7 +8,7 @@ from benchmarks.accuracy.rows import TEN
 from benchmarks.result_rows import Row, grouped
 from benchmarks.step_time.estimates import LATENCY
 from benchmarks.step_time.timing import ALONE
-from docs.figures import accuracy, fine_tuning, jobs, parity, pretraining, race, speed
+from docs.figures import accuracy, fine_tuning, gpu, jobs, parity, pretraining, race, speed
 from docs.figures.recipe_runs import published
 from docs.figures.tables import Estimate, estimate, in_percent, load, paired
 from lightning_slowmo.costs.model import costs_on, plan
@@ -19,6 +19,15 @@ STATISTICS = {"min": min, "median": median, "max": max}
 def _gap(rows: list[Row], strategy: str, baseline: str = "ddp") -> Estimate:
     runs = grouped(rows, "strategy")
     return paired(runs[strategy], runs[baseline], "value")
+
+
+# On a GPU -------------------------------------------------------------------------------------------------------------
+
+
+def gpu_step_ratio(strategy: str, other: str, gbit: str = "") -> float:
+    """Return a strategy's step time with GPT-2 over another's, by default on a free link."""
+    rate = float(gbit) if gbit else None
+    return gpu.seconds(strategy, rate) / gpu.seconds(other, rate)
 
 
 # Fine-tuning and pretraining ------------------------------------------------------------------------------------------

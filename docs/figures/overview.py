@@ -1,4 +1,4 @@
-"""The README's table and picture: the step time and the loss of fine-tuning, and the loss of pretraining."""
+"""The README's table and picture: step times on a GPU and on CPUs, and the losses of fine-tuning and pretraining."""
 
 from collections.abc import Sequence
 from pathlib import Path
@@ -8,7 +8,7 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from benchmarks.result_rows import Row
-from docs.figures import fine_tuning, pretraining, two_bits
+from docs.figures import fine_tuning, gpu, pretraining, two_bits
 from docs.figures.tables import markdown, paired, with_interval
 from lightning_slowmo.colours import COLOURS
 from recipes.report.plots import STYLE
@@ -23,6 +23,11 @@ ADVICE = {
     "ddp_powersgd": "",
 }
 """The strategies that are shown, and when to take each."""
+
+ON_GPU = {"ddp_fp16": "bf16_hook", "ddp_powersgd": "powersgd"}
+"""The names that torch's hooks have in the GPU's rows."""
+
+LABELS = fine_tuning.LABELS | {"ddp_fp16": "torch's 16-bit hook"}
 
 RIVALS_COLOUR = "#BBBBBB"
 BAR_COLOURS = COLOURS | {"quantized_2bit": COLOURS["quantized"]}
@@ -52,13 +57,15 @@ def _rounded(value: float | None) -> float | None:
 
 def table() -> str:
     """Return the README's table."""
+    on_gpu = gpu.slowdowns(gbit=10)
     lines = []
     for row in figures():
         name = row["strategy"]
+        slowdowns = (f"{each:.2f}" if each else "" for each in (on_gpu.get(ON_GPU.get(name, name)), row["slowdown"]))
         losses = (with_interval(*row[task], 1, "+") if row[task] else "" for task in ("fine-tuning", "pretraining"))
-        lines.append((fine_tuning.LABELS[name], ADVICE[name], f"{row['slowdown']:.2f}", *losses))
-    headings = "strategy", "when to take it", "step ÷ training alone", "fine-tuning loss, %", "pretraining loss, %"
-    return markdown(headings, lines, labels=2)
+        lines.append((LABELS[name], ADVICE[name], *slowdowns, *losses))
+    headings = "strategy", "when to take it", "GPU step", "CPU step", "fine-tuning loss, %", "pretraining loss, %"
+    return f"{markdown(headings, lines, labels=2)}\n\n*The GPU is {gpu.timed_on()}.*"
 
 
 @rc_context(STYLE)
@@ -78,7 +85,7 @@ def draw(rows: Sequence[Row], path: Path) -> None:
     time.set_yticks(range(len(rows)), [fine_tuning.LABELS[row["strategy"]].replace("`", "") for row in rows])
     time.invert_yaxis()
     time.axvline(1, color="white", linewidth=1)
-    time.set(title="Fine-tuning at 1 Gbit/s", xlabel="step time ÷ training alone")
+    time.set(title="Fine-tuning on CPUs at 1 Gbit/s", xlabel="step time ÷ training alone")
     losses[0].set(title="Fine-tuning, 120 steps", xlabel="loss above DDP's, %")
     losses[1].set(title="Pretraining, 4,000 steps", xlabel="loss above DDP's, %")
     for axes in losses:

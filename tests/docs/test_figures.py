@@ -9,7 +9,7 @@ from packaging.version import Version
 
 from benchmarks.accuracy import side_by_side
 from benchmarks.result_rows import append_row, grouped, read_rows
-from docs.figures import FIGURE, PASSAGE, accuracy, fine_tuning, overview, pages, regenerated, speed, tables
+from docs.figures import FIGURE, PASSAGE, accuracy, fine_tuning, gpu, overview, pages, regenerated, speed, tables
 from docs.figures.pictures import IMAGES, pictures
 from docs.figures.tables import load
 from lightning_slowmo import plan
@@ -119,6 +119,21 @@ def test_another_machines_times_get_a_table_of_their_own(name, table, results):
     after = table()
     assert after.startswith(before)
     assert "8 × H100" in after.removeprefix(before)
+
+
+def test_the_rows_of_a_later_version_replace_a_cards_tables(results):
+    later = {"version": "99.0", "summary": False}
+    for row in load("speed/gpu_step_times", model="gpt2"):
+        timing = {"seconds": 7 * row["alone_seconds"], "parameters": 124e6}
+        append_row(results / "speed/gpu_step_times.jsonl", row | later | timing)
+    checks = [{"check": "a", "outcome": "passed"}, {"check": "b", "outcome": "failed"}]
+    for row in checks:
+        append_row(
+            results / "speed/gpu_checks.jsonl", load("speed/gpu_checks")[0] | later | {"count": 1, "tests": 3} | row
+        )
+    assert re.search(r"\| `lean` \|[^|]*\| 7.00 \|.*version 99.0", unpadded(overview.table()), re.DOTALL)
+    assert "1 of 3 GPU tests passed and 1 failed (1 skipped or cut short). `slowmo-check` has not" in gpu.what_has_run()
+    assert "`quantized`" in gpu.planner()
 
 
 def test_runs_replace_a_summary_once_they_have_as_many_seeds():
