@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Iterable, Sequence
+from functools import lru_cache
 
 from torch import Tensor
 
@@ -11,7 +12,12 @@ WRAPPERS = re.compile(r"\b(_orig_mod|_checkpoint_wrapped_module)\.")
 
 def by_name(tensors: Iterable[tuple[str, Tensor]]) -> dict[str, Tensor]:
     """Return named tensors as a dictionary, without the wrappers in their names."""
-    return {WRAPPERS.sub("", name): t for name, t in tensors}
+    return {_unwrapped(name): t for name, t in tensors}
+
+
+@lru_cache(maxsize=2**14)
+def _unwrapped(name: str) -> str:
+    return WRAPPERS.sub("", name)
 
 
 def listed(names: Sequence[str]) -> str:

@@ -81,6 +81,14 @@ def test_only_weights_that_differ_are_sent(workers):
     assert workers.sent - before < 1000
 
 
+def test_tensors_that_are_hashed_together_have_the_checksums_of_their_words():
+    tensors = [torch.randn(shape) for shape in [(), (5,), (2, 3, 2, 2), (400_000,)] * 3]
+    tensors[2] = tensors[2].contiguous(memory_format=torch.channels_last)
+    alone = checksums(t.view(torch.int32) for t in tensors)
+    assert torch.equal(checksums(tensors), alone)
+    assert len(alone.unique()) == len(tensors)
+
+
 def test_a_checksum_depends_on_the_order_of_elements_and_not_on_the_memory_layout():
     tensors = [torch.randperm(100, generator=torch.Generator().manual_seed(seed)) for seed in range(5)]
     tensors += [tensors[0].view(10, 10).T, torch.tensor(1.0), torch.tensor(True)]

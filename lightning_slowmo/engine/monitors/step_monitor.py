@@ -85,6 +85,10 @@ class StepMonitor:
                 updated.append(index)
         return updated
 
+    def may_sample_next(self) -> bool:
+        """Return whether the next pass may read the weights."""
+        return any(pause.by_hand is not None or pause.passes + 1 >= pause.next_sample for pause in self._pauses)
+
     def after_update(self, index: int) -> None:
         """Note that an update by hand has been counted, and that the engine has changed the weights as it needs to."""
         self._pauses[index].by_hand = self._sample(self._replica.runtimes[index])

@@ -160,6 +160,12 @@ def _shifting(runtime: Runtime) -> Iterator[None]:
                 local_tensor(values).add_(local_tensor(p))
 
 
+def has_no_outer_step(runtime: Runtime) -> bool:
+    """Return whether :func:`outer_step` is known to do nothing now. A user's runtime or optimizer may always act."""
+    is_ours = type(runtime).apply_outer_step.__module__.startswith("lightning_slowmo.")
+    return is_ours and not runtime.outer_step_due and isinstance(runtime.optimizer, torch.optim.SGD | torch.optim.Adam)
+
+
 def outer_step(runtime: Runtime) -> None:
     """Apply the outer step if one is due, and keep LBFGS from estimating curvature across two batches.
 

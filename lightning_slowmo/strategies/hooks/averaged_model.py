@@ -114,7 +114,8 @@ class AveragedModelHooks(HoldsEngines):
             is_shown = self._shows_epoch_end and self._trainer.state.fn == "fit"
             if not (is_shown and all(self.workers.gather_objects(ends_epoch))):
                 self._restore_local_values()
-            self.for_each_worker(lambda: self.engine.clear_request("validate"))
+            for engine in self.engines:
+                engine.clear_request("validate")
 
     def _end_training(self, *_: Any) -> None:
         """Load the final average for the hooks that follow."""
