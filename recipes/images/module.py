@@ -124,15 +124,15 @@ class ImageClassifier(L.LightningModule):
         return bool(period) and (trainer.global_step + 1) % period == 0
 
     def on_train_start(self) -> None:
-        """Check that captured gradients are not combined with DDP.
+        """Drop the CUDA graphs of a fit that has failed, and check that captured gradients are not combined with DDP.
 
         Raises:
             ValueError: if they are, because DDP would wait for gradient hooks that are never called.
         """
-        if isinstance(self.objective, CapturedObjective) and isinstance(
-            self.trainer.strategy.model, DistributedDataParallel
-        ):
-            raise ValueError("capture=True bypasses DDP's hooks. Use strategy=allreduce instead.")
+        if isinstance(self.objective, CapturedObjective):
+            self.objective.release()
+            if isinstance(self.trainer.strategy.model, DistributedDataParallel):
+                raise ValueError("capture=True bypasses DDP's hooks. Use strategy=allreduce instead.")
 
     def on_validation_start(self) -> None:
         """Read the workers' own models, if this validation is part of a fit."""

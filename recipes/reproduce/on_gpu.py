@@ -52,7 +52,7 @@ def fast_settings(overrides: Sequence[str], folder: Path) -> tuple[str, ...]:
         return ()
     free = [key for key in FAST_SETTINGS if value_of(key, overrides) is None and OmegaConf.select(config, key) in UNSET]
     words = [FAST_SETTINGS[key] for key in free if _suits(key, config)]
-    earlier = _overrides_of_runs(folder, "seed_*") or _overrides_of_runs(folder.parent, "*/seed_*")
+    earlier = _overrides_of_runs(folder) or _overrides_of_runs(folder.parent)
     if earlier:
         return tuple(word for word in words if word in earlier)
     return tuple(words) if words and uses_gpus(config.trainer) and _all_have_bfloat16() else ()
@@ -71,10 +71,11 @@ def _suits(key: str, config: DictConfig) -> bool:
     return name in config[group] and not (key == "trainer.benchmark" and trainer.get("deterministic"))
 
 
-def _overrides_of_runs(folder: Path, pattern: str) -> set[str]:
-    """Return all overrides with which the runs in a folder were started."""
-    configs = filter(None, map(saved_config, folder.glob(pattern)))
-    return {word for config in configs for word in config["run"]["overrides"]}
+def _overrides_of_runs(folder: Path) -> set[str]:
+    """Return all overrides with which the runs below a folder were started, except those of ``fast_dev_run``."""
+    configs = filter(None, map(saved_config, folder.rglob("seed_*")))
+    runs = (config["run"] for config in configs if not config["trainer"].get("fast_dev_run"))
+    return {word for run in runs for word in run["overrides"]}
 
 
 def _all_have_bfloat16() -> bool:
