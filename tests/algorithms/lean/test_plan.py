@@ -6,8 +6,9 @@ from functools import partial
 import pytest
 import torch
 from torch import nn
+from torch.profiler import ProfilerActivity, _ExperimentalConfig, profile
 
-from lightning_slowmo import Engine, Lean
+from lightning_slowmo import Engine, Lean, Workers
 from lightning_slowmo.algorithms.lean.plan import BucketPlan, Views
 from lightning_slowmo.elastic.quorum import backup
 from tests.algorithms.training import Problem, Training, same
@@ -39,6 +40,19 @@ def test_blocks_and_tables_share_an_exchange_unless_they_need_a_pipeline(largest
         return calls
 
     assert simulate(2, run, largest=largest)[0] == {"send_to_owners": exchanges, "gather_from_owners": exchanges}
+
+
+def test_a_profile_of_all_threads_names_the_phases_of_a_sync():
+    workers = Workers()
+    workers.lanes = [{}]  # so that a background thread runs the phases
+    training = Training(workers, Lean(2, outer_lr=0.5), PROBLEM, ADAM)
+    all_threads = _ExperimentalConfig(profile_all_threads=True)
+    with profile(activities=[ProfilerActivity.CPU], experimental_config=all_threads) as found:
+        steps(training, 2)
+        training.engine.runtimes[0].apply_now()
+    threads = {event.name: event.thread for event in found.events() if event.name.startswith("slowmo::")}
+    background = {name for name, thread in threads.items() if thread != threads["slowmo::outer_step"]}
+    assert background == {f"slowmo::{phase}" for phase in ("transfer", "encode", "reduce", "decode")}
 
 
 def test_after_the_first_periods_a_sync_makes_no_plan_no_view_and_no_buffer(monkeypatch):
