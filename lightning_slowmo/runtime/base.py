@@ -4,7 +4,6 @@ from abc import ABC, abstractmethod
 from collections import defaultdict
 from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
 from functools import partial
-from inspect import signature
 from math import inf
 from typing import Any
 
@@ -30,6 +29,7 @@ from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.costs.model import EXCHANGES
 from lightning_slowmo.runtime.optimizer_probes import proportional
 from lightning_slowmo.runtime.schedules import Schedule, as_schedule
+from lightning_slowmo.runtime.signatures import signature
 lazy from lightning_slowmo.kernels.plain import Kernels
 lazy from lightning_slowmo.runtime.all_reduce.owned_ranges import OwnedRanges
 

@@ -5,7 +5,7 @@ from collections import OrderedDict, defaultdict
 from collections.abc import Hashable, Iterator
 from contextlib import contextmanager, suppress
 from copy import copy
-from inspect import signature, unwrap
+from inspect import unwrap
 from threading import RLock
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -18,6 +18,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
 from lightning_slowmo.runtime.packed_state import unpacked
+from lightning_slowmo.runtime.signatures import signature
 
 
 def is_per_element_state(buffer: Any, p: Tensor) -> bool:

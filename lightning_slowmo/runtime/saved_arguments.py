@@ -6,6 +6,8 @@ import inspect
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from lightning_slowmo.runtime.signatures import signature
+
 RETIRED_KEYS = {
     "as_far": "match_row_norms",
     "bucket_cap_mb": None,
@@ -19,13 +21,13 @@ RETIRED_KEYS = {
 
 def with_keywords(constructor: Callable[..., None], types: Mapping[str, Any]) -> Callable[..., None]:
     """Add keyword arguments to a constructor's signature. A parser passes on and saves only those that were given."""
-    signature = inspect.signature(constructor)
+    own = signature(constructor)
     added = [
         inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=argparse.SUPPRESS, annotation=hint)
         for name, hint in types.items()
     ]
-    parameters = sorted([*signature.parameters.values(), *added], key=lambda parameter: parameter.kind)
-    constructor.__signature__ = signature.replace(parameters=parameters)  # type: ignore[attr-defined]
+    parameters = sorted([*own.parameters.values(), *added], key=lambda parameter: parameter.kind)
+    constructor.__signature__ = own.replace(parameters=parameters)  # type: ignore[attr-defined]
     constructor.__annotations__ = constructor.__annotations__ | dict(types)
     return constructor
 

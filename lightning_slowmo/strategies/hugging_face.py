@@ -17,7 +17,6 @@ import sys
 from collections.abc import Callable
 from contextlib import nullcontext
 from functools import partial, wraps
-from inspect import signature
 from pathlib import Path
 from types import ModuleType
 from typing import Any, override
@@ -38,6 +37,7 @@ from lightning_slowmo.quantized.fsdp_hook import check_allow_divergence
 from lightning_slowmo.quantized.model_mesh import is_sharded
 from lightning_slowmo.runtime.base import Algorithm
 from lightning_slowmo.runtime.settings import resumed, stored
+from lightning_slowmo.runtime.signatures import signature
 from lightning_slowmo.strategies import hugging_face_checkpoints
 from lightning_slowmo.strategies.adapters.ddp_within_workers import form_workers
 from lightning_slowmo.strategies.adapters.ddp_wrappers import wrappers_in

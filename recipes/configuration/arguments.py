@@ -10,6 +10,7 @@ from typing import Any
 from hydra.utils import get_object
 from omegaconf import DictConfig, OmegaConf
 
+from lightning_slowmo.runtime.signatures import signature
 from recipes.configuration.hydra_versions import reduce_partial
 from recipes.configuration.tables import CONFIG_DIR
 
@@ -39,7 +40,7 @@ def requested(model: DictConfig) -> list[str]:
     classes = target.__mro__ if inspect.isclass(target) else ()
     parameters: dict[str, inspect.Parameter] = {}
     for constructor in [vars(each)["__init__"] for each in classes if "__init__" in vars(each)] or [target]:
-        own = inspect.signature(constructor).parameters
+        own = signature(constructor).parameters
         parameters = {**own, **parameters}
         if not any(parameter.kind == parameter.VAR_KEYWORD for parameter in own.values()):
             break

@@ -18,6 +18,7 @@ from hydra.utils import get_object, instantiate
 from omegaconf import DictConfig, OmegaConf
 from yaml import YAMLError
 
+from lightning_slowmo.runtime.signatures import signature
 from recipes.configuration.folders import URL
 from recipes.configuration.launch_paths import DATA_KEYS
 from recipes.configuration.search_path import CONF, config_options
@@ -201,16 +202,16 @@ def _parameters(target: str) -> tuple[dict[str, Any], bool]:
     called = get_object(target)
     function = called.__init__ if inspect.isclass(called) else called
     try:
-        signature = inspect.signature(called)
+        parameters = signature(called).parameters
     except ValueError:  # a C function without a signature
         return {}, True
     try:
         known = typing.get_type_hints(function)
-    except NameError, TypeError:  # names imported only under TYPE_CHECKING
+    except Exception:  # an annotation may hold any expression, such as a name that only a type checker imports
         known = {}
-    named = {n: p for n, p in signature.parameters.items() if p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD)}
+    named = {n: p for n, p in parameters.items() if p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD)}
     named = {n: p for n, p in named.items() if p.default is not SUPPRESS}  # a strategy names these for LightningCLI
-    open_ended = any(p.kind == p.VAR_KEYWORD for p in signature.parameters.values())
+    open_ended = any(p.kind == p.VAR_KEYWORD for p in parameters.values())
     hints = {name: known.get(name, Any) for name in named}
     for name, parameter in named.items():
         if parameter.default is None:  # as in `path: str = None`

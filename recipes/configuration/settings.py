@@ -3,10 +3,10 @@
 from argparse import SUPPRESS
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from inspect import signature
 from pathlib import Path
 from typing import Any
 
+from lightning_slowmo.runtime.signatures import signature
 from recipes.configuration import credentials, environment
 
 EARLIER_WARM_UP = "callbacks.earlier_warm_up._target_"

@@ -1,6 +1,5 @@
 """Finds the mistakes in a run's configuration before it waits in a queue."""
 
-import inspect
 import re
 import warnings
 from collections.abc import Iterable
@@ -11,6 +10,7 @@ from hydra.utils import instantiate
 from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
+from lightning_slowmo.runtime.signatures import signature
 from recipes.configuration.arguments import check_read
 from recipes.configuration.config import check, check_names, instantiated
 from recipes.configuration.inventory import Inventory, inventory_of
@@ -85,7 +85,7 @@ def _check_strategy(config: DictConfig) -> None:
         from torch.nn.parallel import DistributedDataParallel
 
         for name in strategy._ddp_kwargs:
-            if name not in inspect.signature(DistributedDataParallel).parameters:
+            if name not in signature(DistributedDataParallel).parameters:
                 raise ValueError(f"strategy.{name} is not known to Lightning's DDPStrategy. Run DDP without it.")
 
 

@@ -7,6 +7,7 @@ import subprocess
 import sys
 from functools import partial
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import lightning as L
 import pytest
@@ -17,6 +18,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from recipes.configuration import arguments
 from recipes.configuration import config as configuration
+from recipes.configuration.settings import default_of
 from recipes.configuration.simulated import resolved
 from recipes.images import Digits, ImageClassifier
 from recipes.launching.jobs import Job, composed
@@ -25,6 +27,9 @@ from recipes.storage.record import Record
 from recipes.training import job
 from tests.harness import run_trainers
 from tests.recipes.small_runs import CONF, TINY, train, train_here
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
 
 
 class Plain(L.LightningModule):
@@ -81,6 +86,13 @@ class Asking(Plain):
 class Naming(Plain):
     def __init__(self, optimizer: str = "adam", **kwargs):
         super().__init__(**kwargs)
+
+
+class Typed(Asking):
+    """Has annotations that only a type checker can resolve."""
+
+    def __init__(self, old: torch.OfAnotherVersion = None, optimizer: Callable | None = None, width: int = 8):
+        super().__init__(optimizer)
 
 
 class Subclass(ImageClassifier):
@@ -144,6 +156,11 @@ def test_custom_data_are_sharded_once_and_an_unsynced_metric_is_averaged(own, tm
 )
 def test_a_module_gets_optimizer_and_schedule_only_if_it_names_them(model, expected):
     assert arguments.requested(OmegaConf.create({"_target_": f"{__name__}.{model.__name__}"})) == expected
+
+
+def test_annotations_without_a_value_stop_no_run(own):
+    assert job.run(own(Typed, *TINY, more="  width: 4\n")).steps == 4
+    assert default_of({"model._target_": f"{__name__}.Typed"}, "model.width") == 8
 
 
 def test_a_factory_is_saved_in_checkpoints_as_a_plain_partial_function():

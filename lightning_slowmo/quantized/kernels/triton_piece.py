@@ -11,7 +11,6 @@ Places in the bucket have 64 bits. Those within a piece have 32, which the size 
 """
 
 from collections.abc import Callable, Hashable, Sequence
-from inspect import signature
 from math import prod
 from threading import Lock
 from typing import Any
@@ -34,6 +33,7 @@ from lightning_slowmo.quantized.kernels.triton_groups import (
     store_rounded,
 )
 from lightning_slowmo.quantized.kernels.triton_tiles import TILE_BITS, TILE_BYTES, load_tile, quantize_tile, store_tile
+from lightning_slowmo.runtime.signatures import signature
 
 BLOCK, EXACT_BLOCK = tl.constexpr(16), tl.constexpr(256)
 """The groups of one program, or its exact elements."""

@@ -4,7 +4,6 @@ The options for buffers apply between workers, too. Those that are not refused o
 effect within a worker of several processes, and are irrelevant otherwise.
 """
 
-import inspect
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -15,6 +14,7 @@ from torch.nn.modules.batchnorm import _BatchNorm
 from torch.nn.parallel import DistributedDataParallel
 
 from lightning_slowmo.runtime.model_tensors import shared_buffers, shared_tensors
+from lightning_slowmo.runtime.signatures import signature
 
 WITHIN_A_WORKER = {
     "ddp_comm_hook ddp_comm_state ddp_comm_wrapper": "Use compressor=..., or processes_per_worker for DDP within nodes",
@@ -30,7 +30,7 @@ REFUSED = {
 }
 """Options that never apply, with the advice."""
 
-DDP_OPTIONS = {*inspect.signature(DistributedDataParallel).parameters, *" ".join(WITHIN_A_WORKER | REFUSED).split()}
+DDP_OPTIONS = {*signature(DistributedDataParallel).parameters, *" ".join(WITHIN_A_WORKER | REFUSED).split()}
 
 DDP_OPTION_TYPES: dict[str, Any] = dict.fromkeys(DDP_OPTIONS, Any)
 """The types with which a command line parses the options. It imports the two functions by their names."""

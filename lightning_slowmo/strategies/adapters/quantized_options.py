@@ -1,6 +1,5 @@
 """Refuses the options and the modes of DDP that the quantized all-reduce cannot serve, each with its fix."""
 
-import inspect
 from collections.abc import Mapping
 from typing import Any
 
@@ -8,6 +7,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from lightning_slowmo.algorithms.quantized import Quantized
 from lightning_slowmo.checks import check
+from lightning_slowmo.runtime.signatures import signature
 from lightning_slowmo.strategies.adapters.ddp_options import DDP_OPTIONS
 from lightning_slowmo.strategies.lightning.arguments import advice
 from lightning_slowmo.strategies.lightning.command_line import setting_types
@@ -35,7 +35,7 @@ def settings_of(config: Quantized) -> dict[str, Any]:
 
 def arguments_of(*classes: Any) -> list[str]:
     """Return the named arguments of some classes' constructors."""
-    parameters = [p for kind in classes for p in [*inspect.signature(kind.__init__).parameters.values()][1:]]
+    parameters = [p for kind in classes for p in [*signature(kind.__init__).parameters.values()][1:]]
     return [*dict.fromkeys(p.name for p in parameters if p.kind not in (p.VAR_KEYWORD, p.VAR_POSITIONAL))]
 
 

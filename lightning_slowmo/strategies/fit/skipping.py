@@ -14,7 +14,6 @@ Patches the module's ``optimizer_step``, the epoch loop's ``on_advance_end``, an
 a fit in which steps can be skipped.
 """
 
-import inspect
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
@@ -29,6 +28,7 @@ from lightning_slowmo.engine.engine import Engine
 from lightning_slowmo.engine.membership import places
 from lightning_slowmo.engine.membership.control import Gathered
 from lightning_slowmo.engine.skipped_steps import SkippedSteps
+from lightning_slowmo.runtime.signatures import signature
 from lightning_slowmo.strategies.fit.global_step import GlobalStep
 from lightning_slowmo.strategies.fit.step_limit import StepLimit
 from lightning_slowmo.strategies.fit.step_meeting import MeetingState, StepMeeting
@@ -305,7 +305,7 @@ def _steps_without_arguments(config: Any) -> bool:
     step = getattr(config.scheduler, "step", None)
     if config.reduce_on_plateau or not callable(step):  # Lightning sets that flag only under automatic optimization
         return False
-    parameters = inspect.signature(step).parameters.values()
+    parameters = signature(step).parameters.values()
     if any(each.kind is each.VAR_POSITIONAL for each in parameters) and isinstance(config.scheduler, ReduceLROnPlateau):
         return False  # it passes the metric on
     named = [each for each in parameters if each.kind not in (each.VAR_POSITIONAL, each.VAR_KEYWORD)]

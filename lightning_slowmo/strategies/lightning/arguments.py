@@ -11,6 +11,7 @@ from lightning_slowmo.checks import argument_for, foreign_advice, nearest
 from lightning_slowmo.presets import configuration
 from lightning_slowmo.runtime.base import Algorithm
 from lightning_slowmo.runtime.settings import overridden
+from lightning_slowmo.runtime.signatures import signature
 
 
 def with_settings(
@@ -31,8 +32,8 @@ def with_settings(
     chosen: Any = configuration(algorithm)
     hyperparameters = [field.name for field in fields(chosen) if field.init] if is_dataclass(chosen) else []
     settings = {name: given.pop(name) for name in hyperparameters if name in given}
-    signatures = (inspect.signature(inspect.unwrap(consumer.__init__)) for consumer in consumers)
-    parameters = [p for signature in signatures for p in [*signature.parameters.values()][1:]]
+    signatures = (signature(inspect.unwrap(consumer.__init__)) for consumer in consumers)
+    parameters = [p for each in signatures for p in [*each.parameters.values()][1:]]
     known = [p.name for p in parameters if p.kind not in (p.VAR_KEYWORD, p.VAR_POSITIONAL) and p.name != "sync_every"]
     for name, value in given.items():
         if name not in known:
@@ -47,7 +48,7 @@ def advice(chosen: Algorithm, hyperparameters: list[str], known: list[str], name
         inner: Any = getattr(chosen, part)
         if is_dataclass(type(inner)) and name in {field.name for field in fields(inner)}:
             return f"It belongs to the {part}: {part}={replace(inner, **{name: value})!r}."
-    if name in inspect.signature(Trainer).parameters.keys() - {"strategy"}:
+    if name in signature(Trainer).parameters.keys() - {"strategy"}:
         return f"It belongs beside the strategy: Trainer(strategy=..., {name}={value!r})."
     if translation := foreign_advice(name, value):
         return translation

@@ -1,6 +1,5 @@
 """Names the keyword arguments of a strategy in its signature, which is all that LightningCLI reads."""
 
-import inspect
 from collections.abc import Callable, Mapping
 from dataclasses import fields
 from functools import wraps
@@ -9,6 +8,7 @@ from typing import Any, cast, get_type_hints
 
 from lightning_slowmo.presets import PRESETS
 from lightning_slowmo.runtime.saved_arguments import with_keywords
+from lightning_slowmo.runtime.signatures import signature
 from lightning_slowmo.strategies.options import Options, options_of_loop
 
 
@@ -34,7 +34,7 @@ def naming_options[Constructor: Callable[..., None]](
     """
 
     def decorate(original: Constructor) -> Constructor:
-        own, hints = inspect.signature(original), get_type_hints(Options)
+        own, hints = signature(original), get_type_hints(Options)
         options = {name: hints[name] for name in options_of_loop(loop)}
         named = dict(own.parameters) | {
             name: Parameter(name, Parameter.KEYWORD_ONLY, default=getattr(Options, name), annotation=hint)
