@@ -8,6 +8,8 @@ from collections.abc import Callable
 from typing import Any, Literal
 from weakref import WeakKeyDictionary
 
+from lightning_slowmo.runtime.signatures import signature
+
 SKIPPED: WeakKeyDictionary[Any, Literal["nothing", "parameters", "parameters and buffers"]] = WeakKeyDictionary()
 """What is left to compare and copy, for each wrapper that was built after this package's import."""
 
@@ -15,7 +17,8 @@ SKIPPED: WeakKeyDictionary[Any, Literal["nothing", "parameters", "parameters and
 def noting_what_is_skipped(construct: Callable[..., None], wrapper: Any, args: Any, kwargs: Any) -> None:
     """Run DDP's constructor, and enter its wrapper in :data:`SKIPPED`."""
     construct(*args, **kwargs)
-    if kwargs.get("init_sync", True):
+    given = signature(construct).bind(*args, **kwargs).arguments | kwargs
+    if given.get("init_sync", True):
         SKIPPED[wrapper] = "nothing"
     else:
-        SKIPPED[wrapper] = "parameters" if kwargs.get("forward_sync_buffers") is None else "parameters and buffers"
+        SKIPPED[wrapper] = "parameters" if given.get("forward_sync_buffers") is None else "parameters and buffers"

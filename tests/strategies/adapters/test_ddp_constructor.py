@@ -51,6 +51,13 @@ def test_the_buffers_are_those_that_the_constructor_would_have_left(workers):
 
 
 @on_workers(2)
+def test_init_sync_may_be_given_by_position(workers):
+    wrapper = DistributedDataParallel(model_of(workers.rank), None, None, 0, True, False)
+    with_the_hook(wrapper)
+    assert wrapper.module.codes.tolist() == [0] * 3
+
+
+@on_workers(2)
 def test_buffers_that_a_rank_sets_after_the_first_copy_stay(workers):
     for init_sync in True, False:
         wrapper = DistributedDataParallel(model := model_of(0), init_sync=init_sync, **OPTIONS[-1])
