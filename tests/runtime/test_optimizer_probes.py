@@ -2,6 +2,7 @@
 
 from concurrent.futures import ThreadPoolExecutor
 from threading import Event
+from typing import TYPE_CHECKING
 
 import pytest
 import torch
@@ -11,8 +12,11 @@ from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.utils._python_dispatch import is_in_torch_dispatch_mode
 
 from lightning_slowmo import Engine, SlowMo, local_steps
-from lightning_slowmo.runtime.optimizer_probes import proportional, runs_collectives
+from lightning_slowmo.runtime.optimizer_probes import compensation_key, proportional, runs_collectives, weight_copy_keys
 from tests.on_workers import taking_turns
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
 
 
 class Averaging(torch.optim.SGD):
@@ -115,7 +119,7 @@ class Wrapping(torch.optim.Optimizer):
         self.inner.step(closure)
 
 
-@pytest.mark.filterwarnings("error:.*treated like Adam")
+@pytest.mark.filterwarnings("error:Trial steps")
 @taking_turns(2, each=["lean", "iso_loco", "slowmo"])
 def test_subclasses_and_wrappers_of_sgd_train_as_sgd_does(workers, preset):
     def train(make):
@@ -154,9 +158,97 @@ def test_an_unknown_optimizer_that_cannot_be_probed_causes_one_warning():
             super().__init__(params, settings)
 
     optimizer = Opaque([torch.zeros(2)], {"lr": 0.1})
-    with pytest.warns(UserWarning, match="Opaque is treated like Adam.*TypeError.*settings") as caught:
-        assert [proportional(optimizer), proportional(optimizer)] == [False, False]
+    with pytest.warns(UserWarning, match="Trial steps of Opaque failed with TypeError.*settings.*like Adam") as caught:
+        assert not any(probe(optimizer) for probe in (proportional, proportional, weight_copy_keys, runs_collectives))
     assert len(caught) == 1
+
+
+class Keeping(torch.optim.Optimizer):
+    """Steps master weights with SGD, and adds a buffer for Kahan summation."""
+
+    def __init__(self, params: Iterable, lr=0.1):
+        super().__init__(params, {"lr": lr})
+
+    @torch.no_grad()
+    def step(self, closure: Callable | None = None):
+        for group in self.param_groups:
+            for p in group["params"]:
+                state = self.state[p]
+                master = state.setdefault("master", p.float().clone()).sub_(p.grad, alpha=group["lr"])
+                p.sub_(p.grad, alpha=group["lr"]).add_(state.setdefault("rest", torch.zeros_like(p)))
+                state["rest"].zero_()
+                assert master.isfinite().all()
+
+
+class WithArgument(Keeping):
+    def __init__(self, params, settings):
+        super().__init__(params, **settings)
+
+
+class WithoutClosure(Keeping):
+    def step(self):
+        super().step()
+
+
+class WithFlags(WithArgument):
+    def __init__(self, params, settings):
+        super().__init__(params, settings)
+        self.state[params[0]]["is_matrix"] = True
+
+    def step(self, closure=None):
+        assert self.state[self.param_groups[0]["params"][0]]["is_matrix"]
+        super().step()
+
+
+@pytest.mark.filterwarnings("error:Trial steps")
+@pytest.mark.parametrize("kind", [Keeping, WithoutClosure, WithArgument, WithFlags])
+def test_the_answers_depend_neither_on_annotations_nor_on_the_arguments_of_constructor_and_step(kind):
+    p = torch.nn.Parameter(torch.ones(3, 3, dtype=torch.float16))
+    optimizer = kind([p], {"lr": 0.5}) if issubclass(kind, WithArgument) else kind([p])
+    with torch.inference_mode():
+        found = [probe(optimizer) for probe in (weight_copy_keys, compensation_key, proportional, runs_collectives)]
+    assert found == [("master",), "rest", True, False]
+    assert p.eq(1).all()
+    assert "master" not in optimizer.state[p]
+
+
+class Ascending(torch.optim.Optimizer):
+    """Takes its gradient at other weights, and keeps the real ones meanwhile, as SAM does."""
+
+    def __init__(self, params, base):
+        super().__init__(params, {})
+        self.base = base(self.param_groups, lr=0.1)
+        self.param_groups = self.base.param_groups
+
+    @torch.no_grad()
+    def step(self, closure):
+        parameters = self.param_groups[0]["params"]
+        for p in parameters:
+            self.state[p]["before"] = p.clone()
+            p.add_(p.grad)
+        self.zero_grad()
+        closure()
+        for p in parameters:
+            self.restore(p, self.state[p]["before"])
+        self.base.step()
+
+    def restore(self, p, before):
+        p.copy_(before)
+
+
+class AscendingWithViews(Ascending):
+    def restore(self, p, before):
+        p.data = before
+
+
+@pytest.mark.filterwarnings("error:Trial steps")
+def test_a_step_that_needs_a_closure_gets_one_and_its_scratch_copy_is_no_weight_copy(alone):
+    bases = torch.optim.SGD, torch.optim.Adam, Averaging
+    over_sgd, over_adam, averaging = (Ascending([torch.nn.Parameter(torch.ones(2))], base) for base in bases)
+    assert [proportional(over_sgd), proportional(over_adam)] == [True, False]
+    assert [runs_collectives(over_sgd), runs_collectives(averaging)] == [False, True]
+    with_views = AscendingWithViews([torch.nn.Parameter(torch.ones(2))], torch.optim.SGD)
+    assert weight_copy_keys(over_sgd) == weight_copy_keys(with_views) == ()
 
 
 @taking_turns(2, each=["Muon", "RMSprop"])
@@ -171,6 +263,6 @@ def test_slowmo_resets_the_momentum_of_muon_but_not_of_rmsprop(workers, name):
     assert optimizer.state[p]["momentum_buffer"].any() == (name == "RMSprop")
 
 
-@pytest.mark.filterwarnings("error:.*treated like Adam")
+@pytest.mark.filterwarnings("error:Trial steps")
 def test_lightnings_placeholder_for_no_optimizer_causes_no_warning():
     assert not proportional(_MockOptimizer())
