@@ -26,23 +26,23 @@ def differing_tensors(workers: Workers, tensors: Sequence[Tensor]) -> list[Tenso
 
 
 @torch.no_grad()
-def broadcast(workers: Workers, tensors: Sequence[Tensor]) -> None:
-    """Collective: overwrite tensors with worker 0's values."""
+def broadcast(workers: Workers, tensors: Sequence[Tensor], source: int = 0) -> None:
+    """Collective: overwrite tensors with one worker's values."""
     plain = [*map(resolved, tensors)]
     sized = [(each, _nbytes(each.tensors)) for each in buckets([[x for t in plain for x in stored_parts(t)]])]
     for bucket in _with_progress(workers, "Sending the weights that differ", sized):
         x = torch.cat([t.reshape(-1) for t in bucket.tensors])
-        wait_for(workers.broadcast(x.view(torch.uint8)))  # as bytes: backends lack bool and int16
+        wait_for(workers.broadcast(x.view(torch.uint8), source))  # as bytes: backends lack bool and int16
         bucket.write(x)
     for t, values in zip(tensors, plain, strict=True):
         if values is not t:
             t.copy_(values)
 
 
-def broadcast_if_different(workers: Workers, tensors: Sequence[Tensor]) -> None:
-    """Collective: overwrite tensors with worker 0's values, sending only the tensors that differ."""
+def broadcast_if_different(workers: Workers, tensors: Sequence[Tensor], source: int = 0) -> None:
+    """Collective: overwrite tensors with one worker's values, sending only the tensors that differ."""
     with workers.overhead():
-        broadcast(workers, differing_tensors(workers, tensors))
+        broadcast(workers, differing_tensors(workers, tensors), source)
 
 
 def _nbytes(tensors: Iterable[Tensor]) -> int:

@@ -137,7 +137,17 @@ class AveragedModel:
         if self.workers.node:  # DDP uses the buffers of a worker's first process; shards differ by design
             broadcast_if_different(Workers(self.workers.node), [t for t in changed if not hasattr(t, "_local_tensor")])
         average(self.workers, [[t for t in changed if t in self.mixed]])
-        broadcast_if_different(self.workers, [t for t in changed if t not in self.mixed])
+        copied_whole = [t for t in changed if t not in self.mixed]
+        if averages is not None:
+            self._take_buffers_of_active_worker([t for t in copied_whole if not isinstance(t, Parameter)])
+        broadcast_if_different(self.workers, copied_whole)
+
+    def _take_buffers_of_active_worker(self, buffers: Sequence[Tensor]) -> None:
+        """Collective: if worker 0's buffers lag because it was idle, take those that a sync would take."""
+        if buffers and not self.workers.node:  # a worker of several processes never counts as idle
+            idle = self.workers.gather_from_peers(self.replica.was_idle)
+            if source := idle.index(min(idle)):
+                broadcast_if_different(self.workers, buffers, source)
 
     def _trained(self) -> set[Tensor]:
         """Collective: return the parameters that any worker has trained. Unlike a sync, this records nothing."""

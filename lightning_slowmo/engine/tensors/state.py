@@ -16,6 +16,8 @@ LBFGS's history                forgets the last step                        stay
 other optimizer state          as ``inner_buffers`` prescribes              stays local
 =============================  ===========================================  ========================
 
+While worker 0 is idle, "other buffers" are those of the first worker that is not.
+
 Nothing else is mixed: an average of unit vectors is not a unit vector, and an average of codebooks is no codebook.
 """
 

@@ -2,7 +2,7 @@
 
 import math
 import warnings
-from copy import deepcopy
+from contextlib import suppress
 from typing import Any
 
 from lightning.fabric.utilities.data import has_iterable_dataset, sized_len
@@ -11,6 +11,7 @@ from torch.utils.data import DataLoader
 
 from lightning_slowmo.communication.longest_stream import LongestStream
 from lightning_slowmo.engine.averaged_model import FRAMEWORKS
+from lightning_slowmo.strategies.fit.batch_copies import copy_of
 
 MUCH_LONGER = 10
 """A rank warns that another rank's stream may be endless once an epoch has this many times its own batches."""
@@ -51,12 +52,16 @@ def no_batches(rank: int) -> ValueError:
 class PaddedLoader:
     """Takes the place of the Trainer's ``CombinedLoader``, and yields further batches while another rank has some.
 
-    The loader starts again if :func:`can_start_again`. Any other is followed by *idle* batches: copies of its last one,
-    whose gradients the strategy replaces by zeros, as DDP's ``join()`` does. After a resume there may be no last one.
-    The next epoch's pass then starts early, and lends its first batch.
+    The loader starts again if :func:`can_start_again`. Any other is followed by *idle* batches: copies of one of its
+    own, whose gradients the strategy replaces by zeros, as DDP's ``join()`` does.
+
+    A step may change its batch, so that one is copied before its step. It is the last batch if the loader's end is
+    known by then, from its length or because the fetcher reads ahead, and otherwise the first. After a resume there may
+    be neither. The next epoch's pass then starts early, and lends its first batch.
 
     Args:
         loader: the ``CombinedLoader``.
+        own_length: the number of batches that this rank declares.
         length: the largest number of batches that any rank declares; infinite if a rank declares none.
         rank: the global rank, for messages.
 
@@ -67,12 +72,15 @@ class PaddedLoader:
         repeats: whether the padding consists of the loader's own batches, and not of idle ones.
     """
 
-    def __init__(self, loader: Any, length: float, rank: int) -> None:
+    def __init__(self, loader: Any, own_length: float, length: float, rank: int) -> None:
         self._loader, self._length, self._rank = loader, length, rank
+        self._own_length = own_length
         self.longest: LongestStream | None = None
         self.fetched, self.ended_after = 0, math.inf
         self.repeats = all(map(can_start_again, loader.flattened))
-        self._last: Batch | None = None
+        self._spare: Batch | None = None  # what idle batches are copies of
+        self._reads_ahead = False  # whether the fetcher asks for a batch before the previous one's step
+        self._ahead: Batch | None = None  # that previous one
         self._early: Batch | None = None  # the first batch of the next pass
 
     @property
@@ -80,11 +88,15 @@ class PaddedLoader:
         """Whether the loader has ended in this pass."""
         return self.ended_after < math.inf
 
-    def continue_pass(self, fetched: int, prefetched: Batch | None, has_ended: bool) -> None:
+    def continue_pass(self, fetcher: Any, has_ended: bool) -> None:
         """Take over the pass that Lightning has begun. If the saved one ``has_ended``, that is the next epoch's."""
-        self.fetched, self._last = fetched, prefetched
+        self.fetched = fetcher.fetched
+        self._reads_ahead = self._length == math.inf and getattr(fetcher, "prefetch_batches", 0) > 0
+        prefetched = next(iter(getattr(fetcher, "batches", ())), None)
+        if prefetched:
+            self._note(prefetched, self.fetched)
         if has_ended:
-            self.ended_after, self._early = 0, deepcopy(prefetched)
+            self.ended_after, self._early = 0, copy_of(prefetched)
 
     def __len__(self) -> int:
         if self._length == math.inf:
@@ -97,6 +109,7 @@ class PaddedLoader:
         if self._early is None:
             iter(self._loader)
         self.fetched, self.ended_after = 0, math.inf
+        self._ahead = None
         return self
 
     def __next__(self) -> Batch:
@@ -108,10 +121,20 @@ class PaddedLoader:
         elif self.longest and not self.longest.reaches(self.fetched + 1):
             raise StopIteration
         if own:
-            self._last = own
+            self._note(own, self.fetched + 1)
         data, _, index = own or self._padding()
         self.fetched += 1
         return data, self.fetched - 1, index
+
+    def _note(self, batch: Batch, number: int) -> None:
+        """Keep what idle steps may need of one of the loader's batches, whose number in this pass starts at 1."""
+        if self.repeats:
+            return
+        self._ahead = batch if self._reads_ahead else None
+        if self._spare is None or number == self._own_length < self._length:
+            self._spare = batch
+            with suppress(Exception):  # a batch that cannot be copied is an error only once an idle step needs it
+                self._spare = copy_of(batch)
 
     def _padding(self) -> Batch:
         """Return the next batch after the loader's end."""
@@ -122,14 +145,22 @@ class PaddedLoader:
                 "epoch ends with the longest stream. If that one is endless, set Trainer(limit_train_batches=...).",
                 stacklevel=1,
             )
-        if self.repeats or self._last is None:
-            self._last = next(self._loader, None) or next(iter(self._loader), None)
-            if self._last is None:
-                raise no_batches(self._rank)
-            if self.repeats:
-                return self._last
-            self._early = self._last
-        return deepcopy(self._last)  # a step may change its batch
+        if self.repeats:
+            return self._next_of_any_pass()
+        if self._ahead:
+            self._spare = copy_of(self._ahead)
+            self._ahead = None
+        if self._spare is None:
+            self._early = self._next_of_any_pass()
+            self._spare = copy_of(self._early)
+        return copy_of(self._spare)
+
+    def _next_of_any_pass(self) -> Batch:
+        """Return the loader's next batch, for which it starts again if it has ended."""
+        batch: Batch | None = next(self._loader, None) or next(iter(self._loader), None)
+        if batch is None:
+            raise no_batches(self._rank)
+        return batch
 
     def reset(self) -> None:
         """End the loader's worker processes."""

@@ -99,12 +99,13 @@ class Padding:
             has_ended = True
             if iter(fetcher).done:
                 raise no_batches(trainer.global_rank)
+        own_length = loop.max_batches
         if len(set(lengths)) > 1:
             self._lengthen_epochs(lengths)
         elif not self._has_streams:
             return
-        self._padded = padded = PaddedLoader(loop._combined_loader, max(lengths), trainer.global_rank)
-        padded.continue_pass(fetcher.fetched, next(iter(getattr(fetcher, "batches", ())), None), has_ended)
+        self._padded = padded = PaddedLoader(loop._combined_loader, own_length, max(lengths), trainer.global_rank)
+        padded.continue_pass(fetcher, has_ended)
         fetcher.setup(padded)
         fetcher.iterator, fetcher.length = padded, sized_len(padded)
 

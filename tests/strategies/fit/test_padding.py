@@ -88,6 +88,25 @@ class Counts(Recording):
         self.sums.append([self.in_place.item(), self.assigned.item()])
 
 
+class Boxed:
+    """A batch that Lightning passes on as it is."""
+
+    def __init__(self, index):
+        self.values = {"index": torch.tensor(index)}
+
+
+class Consumes(Recording):
+    def training_step(self, batch, batch_idx):
+        index = batch.values.pop("index")
+        loss = super().training_step(int(index), batch_idx)
+        index += 1
+        return loss
+
+
+def boxed(sampler):
+    return DataLoader(range(8), None, sampler=sampler, collate_fn=Boxed)
+
+
 class Passes:
     """A sampler or a stream's content that counts its passes, and may claim more batches than it has."""
 
@@ -111,6 +130,7 @@ class Fit:
     global_step: int
     weights: list
     warnings: str
+    buffers: dict
 
 
 def stream(indices):
@@ -125,7 +145,8 @@ def fit(loader, algorithm="slowmo", module=None, ckpt_path=None, **options):
         fitting.fit(module, loader, data(9), ckpt_path=ckpt_path)
     said = "\n".join(str(each.message) for each in caught)
     records = module.seen, module.sums, module.validations, module.has_gradient
-    return Fit(*records, fitting.global_step, numbers(module), said)
+    buffers = {name: t.item() for name, t in module.named_buffers(recurse=False)}
+    return Fit(*records, fitting.global_step, numbers(module), said, buffers)
 
 
 def fit_all(rank, folder):
@@ -138,6 +159,10 @@ def fit_all(rank, folder):
         "DataLoader": fit(DataLoader(own, None), use_distributed_sampler=False),
         "sampler": fit(DataLoader(range(8), None, sampler=counting["sampler"]), use_distributed_sampler=False),
         "short sampler": fit(DataLoader(range(8), None, sampler=Passes(own, 8)), use_distributed_sampler=False),
+        "consumed stream": fit(DataLoader(Stream(own), None, collate_fn=Boxed), module=Consumes()),
+        "consumed sampler": fit(boxed(Passes(own)), module=Consumes(), use_distributed_sampler=False),
+        "consumed short sampler": fit(boxed(Passes(own, 8)), module=Consumes(), use_distributed_sampler=False),
+        "no sync at the end": fit(stream(own[:7]), module=Counts(), max_epochs=1),
         "idle rank 0": fit(stream(own), "lean", Counts(), limit_val_batches=0),
         "buffers": fit(stream(range(LENGTHS[1 - rank])), module=Counts(), max_epochs=1),
         "reloaded": fit(stream(own), reload_dataloaders_every_n_epochs=1),
@@ -167,7 +192,7 @@ def fits(tmp_path_factory):
 
 
 REPEATING = "lists", "DataLoader"
-IDLING = "streams", "sampler", "short sampler", "reloaded", "reducing", "accumulated", "lean", "gossip"
+IDLING = "streams", "sampler", "reloaded", "reducing", "accumulated", "lean", "gossip"
 
 
 @pytest.mark.parametrize("name", [*REPEATING, *IDLING])
@@ -176,6 +201,19 @@ def test_the_shorter_data_are_padded_until_the_longer_have_ended(fits, name):
     assert (short.seen, long.seen) == ((PADDED if name in REPEATING else IDLE) * 2, [*range(8)] * 2)
     assert short.global_step == long.global_step == (6 if name == "accumulated" else 16)
     assert short.validations == long.validations != []
+
+
+def test_an_idle_step_gets_a_batch_that_no_step_has_changed(fits):
+    assert fits["consumed stream"][0].seen == fits["consumed sampler"][0].seen == IDLE * 2
+
+
+@pytest.mark.parametrize("name", ["short sampler", "consumed short sampler"])
+def test_a_loader_that_ends_before_its_length_lends_its_first_batch(fits, name):
+    assert [each.seen for each in fits[name]] == [[0, 1, 2, 0, 0, 0, 0, 0] * 2, [*range(8)] * 2]
+
+
+def test_the_averaged_model_has_the_buffers_of_a_worker_that_was_not_idle(fits):
+    assert [each.buffers for each in fits["no sync at the end"]] == [{"in_place": 7, "assigned": 7}] * 2
 
 
 def test_weights_and_validations_are_those_of_loaders_that_were_padded_by_hand(fits):
@@ -189,7 +227,7 @@ def test_sync_dist_reduces_in_idle_batches_too(fits):
 
 
 def test_a_stream_that_ends_before_limit_train_batches_is_padded_up_to_it(fits):
-    assert [each.seen for each in fits["limited"]] == [IDLE[:6] * 2, [*range(6)] * 2]
+    assert [each.seen for each in fits["limited"]] == [[0, 1, 2, 0, 0, 0] * 2, [*range(6)] * 2]
 
 
 @pytest.mark.parametrize(("name", "epochs"), [("generator", 1), ("streams", 2), ("sampler", 2)])
