@@ -64,6 +64,7 @@ class Ownership:
         self._concerns = WeakKeyDictionary[Optimizer, bool]()
         self._outside, self.with_master_copies, self.with_gradients = set[Tensor](), set[Tensor](), set[Tensor]()
         self.first_values, self._may_warn = dict[Tensor, str](), has_peers and workers.rank == 0
+        self._to_warn_of = dict[Tensor, str]()  # those that start equal, with their names
         for p in module.parameters():
             vars(p).pop("_ddp_ignored", None)
         for tensor in ddp_ignored_tensors(module).values():
@@ -101,15 +102,25 @@ class Ownership:
         return {name: p for p, name in self.names().items() if p in self._outside and is_local(p)}
 
     def compare_outside(self) -> None:
-        """Collective: warn once of parameters outside the model that start equal, and so may be meant to be synced."""
+        """Collective: find the parameters outside the model that start equal, and so may be meant to be synced."""
         names = self.names() if self.first_values else {}
         own = {names[p]: (shard_index(p), values) for p, values in self.first_values.items() if p in names}
         self.first_values.clear()
         with self._workers.counted_as(0):
             rows = self._workers.gather_objects(own)
         equal = [name for name in own if all(name in row for row in rows) and _are_equal({row[name] for row in rows})]
-        if equal and self._may_warn:
+        self._to_warn_of |= {p: name for p, name in names.items() if name in equal}
+
+    def note_all_reduced(self, module: Module) -> None:
+        """Note a module outside the model whose gradients DDP averages, so that no worker trains its own."""
+        for p in module.parameters():
+            self._to_warn_of.pop(p, None)
+
+    def _warn_of_outside(self) -> None:
+        """Warn once of those parameters. That waits for a step, because their module may be set up until then."""
+        if self._to_warn_of and self._may_warn:
             self._may_warn = False
+            equal = [*self._to_warn_of.values()]
             rank_zero_warn(
                 f"The parameters at {listed(equal)} (optimizer.group.position) are outside the model, so each worker "
                 "trains its own, as under DDP. To have them synced, make them attributes of the model, or pass their "
@@ -157,6 +168,7 @@ class Ownership:
 
     def before_step(self) -> None:
         """Notice parameters that were added to an optimizer, while they have their first values."""
+        self._warn_of_outside()
         size = sum([len(group["params"]) for runtime in self.runtimes for group in runtime.optimizer.param_groups])
         if size != self._size:
             self._size = size

@@ -132,6 +132,8 @@ class SlowMoFabricStrategy(LocalSteps, StreamsCheckpoints, SmallMessages, DDPStr
             self._watch = register_optimizer_step_pre_hook(self._warn_of_missing_optimizer)
         self._models.append(model := super().setup_module(module))
         model.require_forward_param_sync = False  # no buffer broadcast in each forward pass
+        if self.engine:
+            self.engine.replica.ownership.note_all_reduced(module)
         return model
 
     @torch.compiler.disable

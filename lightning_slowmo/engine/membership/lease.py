@@ -7,12 +7,15 @@ is the same for all.
 """
 
 import json
+import sys
 import time
 from collections import deque
 from secrets import token_hex
 from statistics import median
 
-from lightning_slowmo.communication.workers import Workers
+from torch.distributed import DistNetworkError
+
+from lightning_slowmo.communication.workers import SyncError, Workers
 
 POLL_BUDGET, MAX_POLL_BACKOFF = 0.02, 10
 """Polling the store may take this fraction of the time, as long as that lengthens the interval by at most this factor.
@@ -53,8 +56,21 @@ class Lease:
         if step >= self._end:
             end, self._last_poll = step + self._length(step), (time.monotonic(), step)
             while step >= self._end and self._closed_for < agreement:
-                self._compare_and_set(end, self._closed_for)
+                self._renew(end)
         return step >= self._end and self._closed_for == agreement
+
+    def _renew(self, end: int) -> None:
+        """Try to move the lease's end.
+
+        The store ends with rank 0's process, which may just have taken its last step first. No agreement can follow
+        then, so the lease no longer ends. If that rank has failed instead, the next collective raises the error.
+        """
+        try:
+            self._compare_and_set(end, self._closed_for)
+        except SyncError as error:
+            if not isinstance(error.__cause__, DistNetworkError):
+                raise
+            self._end = sys.maxsize
 
     def _length(self, step: int) -> int:
         """Return the steps of one polling interval. They at most double, as a few steps tell little of the pace."""
