@@ -174,6 +174,7 @@ class SlowMoCallback(LocalSteps):
             )
         options = {"broadcast_buffers": args.ddp_broadcast_buffers is not False} | self._of_engine
         self.attach([model], [optimizer.optimizer], self.algorithm, workers, **self.options.of_engine, **options)
+        self._report_skips_to([optimizer])
         handler: Any = getattr(signal.getsignal(signal.SIGTERM), "__self__", None)  # with enable_jit_checkpoint
         if hasattr(handler, "is_checkpoint_requested"):  # otherwise this rank would save and stop alone
             self._patches.set(handler, "_enable_checkpoint", lambda: self.engine.request("save", "stop"))

@@ -275,7 +275,14 @@ class LocalSteps:
                 raise SyncError(f"{error} {JOIN_IN_LOCKSTEP}") from error
             raise
         if hooked.is_outermost(optimizer):  # a GradScaler skips any other by itself
-            hooked.scaled_steps.skip_if_overflowed()
+            in_lockstep = all(runtime.in_lockstep for runtime in self.engine.runtimes)
+            hooked.scaled_steps.skip_if_overflowed(on_all_workers=in_lockstep or not self.engine._has_peers)
+
+    def _report_skips_to(self, accelerated: Iterable[Any]) -> None:
+        """Let Accelerate's wrappers of the given optimizers learn of the steps that all workers skip."""
+        wrappers = {vars(each)["optimizer"]: each for each in accelerated}
+        for hooked in self._given:
+            hooked.scaled_steps.accelerated = wrappers.get(hooked.optimizer)
 
     @torch.compiler.disable
     def _after_step(self, hooked: HookedOptimizer, optimizer: Optimizer, *_: Any) -> None:
@@ -372,7 +379,7 @@ def local_steps(
     sizes = ("WORLD_SIZE", "LOCAL_WORLD_SIZE") if isinstance(workers, Elastic) else ("WORLD_SIZE",)
     if not dist.is_initialized() and all(int(os.environ.get(name, 1)) > 1 for name in sizes):
         raise RuntimeError("Call torch.distributed.init_process_group() first, or the processes train alone.")
-    optimizers = [optimizer] if not isinstance(optimizer, Iterable) else optimizer
+    optimizers = [optimizer] if not isinstance(optimizer, Iterable) else [*optimizer]
     if runs_as_hook(algorithm, workers):
         with closing(HookedSteps(as_models(model), algorithm, node, optimizers=optimizers)) as hooked:
             yield cast(LocalSteps, hooked)
@@ -387,7 +394,8 @@ def local_steps(
     for wrapper in wrappers:
         options = {"broadcast_buffers": syncs_buffers(of_ddp := options_of(wrapper, workers is None))} | options
         check_ddp_options(of_ddp, hierarchical=isinstance(workers, Elastic) or bool(workers and workers.node))
-    optimizers = [vars(o)["optimizer"] if hasattr(o, "accelerator_state") else o for o in optimizers]  # Accelerate's
+    accelerated = [each for each in optimizers if hasattr(each, "accelerator_state")]
+    optimizers = [vars(each)["optimizer"] if each in accelerated else each for each in optimizers]
     steps, patches = LocalSteps(), Patches()
     if isinstance(workers, Elastic):
         participants = processes_as_one_worker()
@@ -397,6 +405,7 @@ def local_steps(
     membership = ElasticMembership(workers, participants) if isinstance(workers, Elastic) else participants
     try:
         steps.attach(models, optimizers, algorithm, membership, **common.of_engine, **options)
+        steps._report_skips_to(accelerated)
         if common.track_skipped_steps and is_listening():
             warnings.warn(
                 "This local_steps is nested in another, so a step that one rank skips would deadlock their syncs. If "

@@ -2,7 +2,7 @@
 
 A worker that missed a step would sync one step after the others, and deadlock with any collective of the loop.
 
-Patches the optimizer's flag for handling loss scaling during training.
+Patches the optimizer's flag for handling loss scaling during training, and Accelerate's note that ``step`` was called.
 """
 
 from typing import Any
@@ -23,7 +23,12 @@ class ScaledSteps:
     Args:
         optimizer: the inner optimizer.
         exchanges_gradients: whether the algorithm exchanges gradients, so that all workers must skip the same steps.
+
+    Attributes:
+        accelerated: Accelerate's wrapper of the optimizer, if it has one.
     """
+
+    accelerated: Any = None
 
     def __init__(self, optimizer: Any, exchanges_gradients: bool) -> None:
         self.optimizer, self._exchanges_gradients = optimizer, exchanges_gradients
@@ -50,8 +55,13 @@ class ScaledSteps:
         for hook in self._hooks:
             hook.remove()
 
-    def skip_if_overflowed(self) -> None:
-        """Hide gradients that have overflowed until the step is over. Call this after the gradient exchange."""
+    def skip_if_overflowed(self, on_all_workers: bool) -> None:
+        """Hide gradients that have overflowed until the step is over. Call this after the gradient exchange.
+
+        Args:
+            on_all_workers: whether the workers skip together. Only then does Accelerate learn of it: a loop counts and
+                schedules by ``step_was_skipped``, which must therefore be the same on all ranks, as under DDP.
+        """
         if self._found_inf is None:
             return
         if self._exchanges_gradients:  # which has spread an overflow to all workers
@@ -62,6 +72,8 @@ class ScaledSteps:
             self._hidden = self._gradients()
             for p, _ in self._hidden:
                 p.grad = None
+            if on_all_workers and self.accelerated is not None and not self._fused:
+                self.accelerated._accelerate_step_called = False
 
     def _gradients(self) -> list[tuple[Tensor, Tensor]]:
         return [(p, p.grad) for group in self.optimizer.param_groups for p in group["params"] if p.grad is not None]

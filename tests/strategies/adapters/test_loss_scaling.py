@@ -119,3 +119,26 @@ def test_transformers_counts_a_skipped_step_and_keeps_the_schedulers_equal(tmp_p
     pytest.importorskip("transformers")
     pytest.importorskip("accelerate")
     assert run_trainers(2, transformers_loop, str(tmp_path)) == [(2, 7, STEPS), (2, 8, STEPS)]
+
+
+def accelerate_loop(rank):
+    from accelerate import Accelerator
+
+    accelerator, found = Accelerator(cpu=True), []
+    for algorithm in None, AllReduce(), LocalSGD(4):
+        accelerator.scaler, model = new_scaler(), nn.Linear(2, 2)
+        model, optimizer = accelerator.prepare(model, OPTIMIZERS["AdamW"](model.parameters()))
+        found.append([])
+        with local_steps(model, optimizer, algorithm) if algorithm else nullcontext():
+            for step in range(STEPS):
+                optimizer.zero_grad()
+                accelerator.backward(loss_of(model(torch.ones(2)), step, rank))
+                optimizer.step()
+                found[-1] += [step] if optimizer.step_was_skipped else []
+    return found
+
+
+@pytest.mark.processes
+def test_accelerate_reports_the_steps_that_all_workers_skip():
+    pytest.importorskip("accelerate")
+    assert run_trainers(2, accelerate_loop) == [[[OVERFLOW], [OVERFLOW], []]] * 2
