@@ -15,7 +15,7 @@ from lightning_slowmo import PRESETS
 from recipes.configuration.overrides import shorten_path
 from recipes.configuration.paper import built_in_row, departures
 from recipes.configuration.tables import CONFIG_DIR
-from recipes.report import data_identity, parts
+from recipes.report import code_identity, data_identity, parts
 from recipes.report.intervals import half_interval
 from recipes.report.origin import Origin, origin_of
 from recipes.report.row_names import RowNames
@@ -84,6 +84,7 @@ class Group:
 
     runs: tuple[Run, ...]
     _data_name: data_identity.DataName | None = None
+    _code_marks: Mapping[str, str] = field(default_factory=dict)
 
     @property
     def record(self) -> Record:
@@ -105,9 +106,13 @@ class Group:
 
     @cached_property
     def changed(self) -> tuple[str, ...]:
-        """The overrides that are shown, as ``name=value``, and the name of the data if their path does not tell it."""
-        kept = [each for each in changed(self.record.overrides) if each.partition("=")[0] not in self._shown_data]
-        return tuple(sorted([*kept, *(f"{key}={value}" for key, value in self._shown_data.items())]))
+        """The overrides that are shown, as ``name=value``, and what else tells the data and the code from others."""
+        kept = [each for each in changed(self.record.overrides) if each.partition("=")[0] not in self._marks]
+        return tuple(sorted([*kept, *(f"{key}={value}" for key, value in self._marks.items())]))
+
+    @property
+    def _marks(self) -> Mapping[str, str]:
+        return {**self._shown_data, **self._code_marks}
 
     @property
     def _shown_data(self) -> Mapping[str, str]:
@@ -117,13 +122,13 @@ class Group:
     def _changed_in_every_run(self) -> list[str]:
         """The shown overrides, except those without which another seed has the same settings."""
         keys = [{setting.partition("=")[0] for setting in changed(run.record.overrides)} for run in self.runs]
-        shared = set.intersection(*keys).union(self._shown_data)
+        shared = set.intersection(*keys).union(self._marks)
         return [setting for setting in self.changed if setting.partition("=")[0] in shared]
 
     @cached_property
     def settings(self) -> dict[str, Any]:
-        """The settings that all runs share, see :func:`settings`. Different data have different paths in them."""
-        return data_identity.with_name(settings(self.record), self._data_name)
+        """The settings that all runs share, see :func:`settings`. They differ for other data or edited code."""
+        return {**data_identity.with_name(settings(self.record), self._data_name), **self._code_marks}
 
     def _value(self, key: str) -> Any:
         """Return a setting, or else the text of an override, such as a config group's; None if there is neither."""
@@ -304,14 +309,14 @@ def read_history(folder: Path) -> dict[int, dict[str, float]]:
 
 
 def group(runs: Iterable[Run]) -> tuple[list[Problem], list[str]]:
-    """Group runs by their settings, data and earlier parts, and the groups by data module, model and metric.
+    """Group runs by their settings, data, code and earlier parts, and the groups by data module, model and metric.
 
     Args:
         runs: the runs, in any order.
 
     Returns:
-        The problems, and remarks on runs that a later run with the same seed replaces, on data that may differ, and on
-        groups whose runs used different versions.
+        The problems, and remarks on runs that a later run with the same seed replaces, on data that may differ, on
+        edited code, and on groups whose runs used different versions.
     """
     by_problem: dict[tuple[str, str, str], list[Run]] = {}
     for run in sorted(
@@ -333,18 +338,21 @@ def group(runs: Iterable[Run]) -> tuple[list[Problem], list[str]]:
 def _groups(runs: Sequence[Run]) -> tuple[list[Group], list[str]]:
     """Return the groups of one problem's runs, which are sorted by their age, and remarks."""
     data_names, remarks = data_identity.identify([run.record for run in runs], [run._origin for run in runs])
+    code_marks, of_code = code_identity.identify([run.record for run in runs])
+    remarks += of_code
     seeds: dict[str, dict[int, Run]] = {}
-    data_of = {}
-    for run, data_name in zip(runs, data_names, strict=True):
+    identities = {}
+    for run, data_name, marks in zip(runs, data_names, code_marks, strict=True):
         record = run.record
         paper = {key: value for key, value in (record.paper or {}).items() if key not in _DESCRIPTIONS}
-        own = data_identity.with_name(settings(record), data_name)
+        own = data_identity.with_name(settings(record), data_name) | marks
         key = json.dumps([record.label, own, paper, parts.identity(record)], sort_keys=True)
         replaced = seeds.setdefault(key, {}).get(record.first_seed)
         if replaced is not None:
             remarks.append(f"{_tail(replaced.folder)} is skipped: {_tail(run.folder)} is a later run of the same seed.")
-        seeds[key][record.first_seed], data_of[key] = run, data_name
-    return [Group(tuple(of[seed] for seed in sorted(of)), data_of[key]) for key, of in seeds.items()], remarks
+        seeds[key][record.first_seed] = run
+        identities[key] = data_name, marks
+    return [Group(tuple(of[seed] for seed in sorted(of)), *identities[key]) for key, of in seeds.items()], remarks
 
 
 def settings(record: Record) -> dict[str, Any]:

@@ -17,7 +17,7 @@ from recipes.configuration.inventory import _validates_on_test_set
 from recipes.configuration.overrides import override
 from recipes.configuration.paper import _tuned
 from recipes.configuration.settings import PLACES as DATA_PATHS
-from recipes.report import data_identity, escapes, parts, search
+from recipes.report import code_identity, data_identity, escapes, parts, search
 from recipes.report.intervals import Difference, difference, half_interval, spread
 from recipes.report.predicted import Network, is_simulated
 from recipes.report.runs import EVERY_STEP, Group, Problem, Run, _tail, with_unit
@@ -470,7 +470,7 @@ def _edits(problem: Problem, group: Group) -> list[str]:
     typed = {word.lstrip("+").partition("=")[0] for word in record.overrides}
     edits = []
     for key, value in {**problem.edited(group), **group._shown_data}.items():
-        if key == data_identity.MARK or (key in DATA_PATHS and key in typed):
+        if key == data_identity.MARK or key.endswith(code_identity.MARK) or (key in DATA_PATHS and key in typed):
             continue
         if key in (record.data_paths or {}):
             edits.append(override(f"++{key}", (record.data_paths or {})[key]))

@@ -105,6 +105,8 @@ class Record:
             such a path.
         data_files: signatures of the files at the data paths, see :mod:`recipes.storage.data_files`; None in older
             records, and if the fingerprint of a built-in module covers everything.
+        code: digests of the user's code by config key, see :mod:`recipes.configuration.own_code`; None in older
+            records.
     """
 
     experiment: str | None
@@ -140,6 +142,7 @@ class Record:
     data_paths: dict[str, str] | None = None
     data_fingerprint: str | None = None
     data_files: dict[str, list[str]] | None = None
+    code: dict[str, str] | None = None
 
     @property
     def first_seed(self) -> int:

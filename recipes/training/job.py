@@ -35,6 +35,7 @@ from recipes.tracking.logs import in_table, logged, note
 from recipes.training import hardware, probe, slurm
 from recipes.training.callbacks import EPOCH_LOSS, Progress, Watch, from_all_ranks
 from recipes.training.changed_settings import ApplyChangedSettings, peek, trained_with
+from recipes.training.code_versions import CodeVersions
 from recipes.training.commit import commit
 from recipes.training.data_check import CheckData, writes_of
 from recipes.training.final_weights import save_final
@@ -73,6 +74,7 @@ def run(config: DictConfig) -> Record | None:
         keep_earlier_warm_up(config, had)
         plain = OmegaConf.to_container(config)
         plain["versions"] = versions()  # now, as the code may be edited while this run trains
+        code = CodeVersions(config)
         model, data, factories = _checked(config)
         watch = Watch(lambda: arguments.check_read(config, [name for name, each in factories.items() if each.called]))
         found = CheckData(config, writes)
@@ -80,7 +82,7 @@ def run(config: DictConfig) -> Record | None:
         pace = KeepPace(peek(start.ckpt_path, plain), had, differing(had, wanted) if had else [], wanted)
         # This callback comes after the pace, which reads the restored rate, and after the check of the data.
         changes = ApplyChangedSettings(plain, had, start.ckpt_path, lambda: found.is_other)
-        trainer = make_trainer(config, start, watch, found, pace, changes, package=package_of(model))
+        trainer = make_trainer(config, start, watch, found, pace, changes, code, package=package_of(model))
         conceal_hyperparameters(trainer, model, data)
         if trainer.is_global_zero:
             run_folder.prepare(plain, start)
@@ -95,7 +97,7 @@ def run(config: DictConfig) -> Record | None:
                 logger.log_hyperparams({k: v for k, v in shared.items() if k in factories or k not in arguments.GROUPS})
             path = config.ckpt_path if "${" in (start.ckpt_path or "") else start.ckpt_path  # a URL with a variable
             trainer.fit(model, datamodule=data, ckpt_path=path, weights_only=config.get("weights_only", True))
-            measured = measure(trainer) | found._recorded() | {"parts": changes.parts}
+            measured = measure(trainer) | found._recorded() | {"parts": changes.parts, "code": code.digests}
             if config.trainer.get("enable_checkpointing") is not False:
                 save_final(trainer, config.run.folder)  # after the costs have been read
             metrics = final_metrics(config.metric, trainer, model, data, watch.validated, config.get("test") is True)
