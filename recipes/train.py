@@ -44,11 +44,12 @@ from recipes.configuration.paper import deviation_notice
 from recipes.configuration.search_path import project_first, replacement_notice
 from recipes.configuration.simulated import is_simulated, resolved
 from recipes.configuration.swept_files import allowing_keys_of_swept_files
+from recipes.launching.child_processes import release_unless_worker
 from recipes.launching.ending import ending_without_traceback
 from recipes.launching.import_path import enter_job
 from recipes.launching.kept_settings import with_kept_settings
 from recipes.launching.preflight import _check_strategy, take_inventory
-from recipes.launching.processes import processes_of, start_workers
+from recipes.launching.processes import processes_of, run_here, start_workers
 from recipes.launching.search import check_choice, is_search
 from recipes.storage import run_folder
 from recipes.storage.lock import holding
@@ -98,7 +99,9 @@ def main(config: DictConfig) -> float | None:
         anchor_paths(config, context)
         hierarchical = OmegaConf.select(config, "strategy.processes_per_worker")
         skips_finished = context.mode == RunMode.MULTIRUN or in_table() or slurm.is_requeued()
-        config, kept = with_kept_settings(resolved(config), skips_finished)
+        config = resolved(config)
+        release_unless_worker(config)
+        config, kept = with_kept_settings(config, skips_finished)
         if kept and is_first_process():
             with logged(config.run.folder):
                 note(f"This run {kept}", config.run.folder)
@@ -116,9 +119,7 @@ def main(config: DictConfig) -> float | None:
             f"Skipping {config.run.folder}: it has finished with these settings ({record.metric} {record.value:.4g})."
         )
     elif started_outside(config):
-        from recipes.training import job
-
-        record = job.run(config)
+        record = run_here(config)
     else:
         with without_traceback():
             record = check_and_start(config)

@@ -29,11 +29,13 @@ from recipes.configuration.folders import check_not_url, with_home
 from recipes.configuration.hydra_context import _as_current, hydra_job
 from recipes.configuration.node_data import ON_NODES
 from recipes.configuration.overrides import _as_typed, options, task_overrides
+from recipes.configuration.own_code import own_targets
 from recipes.configuration.settings import PLACES
 from recipes.configuration.simulated import resolved
 from recipes.configuration.tables import compose_train
 from recipes.launching import preflight, search
 from recipes.launching.checks import _checked_data
+from recipes.launching.child_processes import release_unless_worker
 from recipes.launching.processes import processes_of
 from recipes.launching.sweep_grid import axes_of, is_grid, sample
 from recipes.training.ranks import started_outside
@@ -214,6 +216,7 @@ class _Rehearsal:
         with hydra_job(job.composed):
             check_names(unresolved)
             config = job.config = resolved(unresolved)
+            release_unless_worker(config)
             check(config)
             check_read(config)
             preflight.check_values(config)
@@ -221,7 +224,7 @@ class _Rehearsal:
                 return
             if is_local(job.hydra):
                 processes_of(config.trainer)
-            elif job.source in self.prepared and preflight._own_targets(config.data):
+            elif job.source in self.prepared and own_targets(config.data):
                 return  # a project's prepare_data() may be work for a compute node, as that of each fold is
             job.data = _checked_data(config, self.inventories)
             self.prepared.add(job.source)
@@ -229,7 +232,7 @@ class _Rehearsal:
 
 def _may_pass_elsewhere(job: PlannedJob, error: Exception) -> bool:
     """Return whether a project's code has failed here, and will run on machines with other packages and devices."""
-    targets = preflight._own_targets(job.config)
+    targets = [*own_targets(job.config).values()]
     if is_local(job.hydra) or not targets or isinstance(error, FileNotFoundError):
         return False
     is_in_constructor = isinstance(error, InstantiationException) and any(target in str(error) for target in targets)

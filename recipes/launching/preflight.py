@@ -1,6 +1,5 @@
 """Finds the mistakes in a run's configuration before it waits in a queue."""
 
-import re
 import warnings
 from collections.abc import Iterable
 from pathlib import Path
@@ -14,16 +13,15 @@ from lightning_slowmo.runtime.signatures import signature
 from recipes.configuration.arguments import check_read
 from recipes.configuration.config import check, check_names, instantiated
 from recipes.configuration.inventory import Inventory, inventory_of
+from recipes.configuration.own_code import own_targets
 from recipes.configuration.replaced import DDP
 from recipes.configuration.settings import PLACES
 from recipes.configuration.simulated import resolved
+from recipes.launching.child_processes import release_unless_worker
 from recipes.storage.data_files import Writes
 
 ERRORS = (ValueError, ImportError, OSError, HydraException, OmegaConfBaseException)
 """The exceptions with which a mistake in a configuration is reported."""
-
-LIBRARIES = ("recipes", "lightning_slowmo", "lightning", "torch", "torchvision", "datetime")
-"""The packages whose classes the built-in files build."""
 
 
 def checked(config: DictConfig) -> DictConfig:
@@ -34,6 +32,7 @@ def checked(config: DictConfig) -> DictConfig:
     """
     check_names(config)
     config = resolved(config)
+    release_unless_worker(config)
     check(config)
     check_read(config)
     return config
@@ -55,12 +54,12 @@ def check_values(config: DictConfig, metrics: Iterable[str] = ()) -> None:
     _check_strategy(config)
     if not config.model._target_.startswith("recipes."):
         return
-    data = None if _own_targets(config.data) else instantiated(config.data)
+    data = None if own_targets(config.data) else instantiated(config.data)
     try:
         with torch.device("meta"):
             model = job._build_model(config)
     except Exception as error:
-        if _own_targets(config.model) or "meta tensor" in str(error):
+        if own_targets(config.model) or "meta tensor" in str(error):
             return  # this network may only need real tensors
         raise
     logged = getattr(model, "logged_metrics", ())
@@ -70,12 +69,6 @@ def check_values(config: DictConfig, metrics: Iterable[str] = ()) -> None:
     for name in metrics:
         if name not in known and not name.startswith(("sync/", "progress/")):
             warnings.warn(f"The report asks for {name}, but the model logs {', '.join(logged)}.", stacklevel=1)
-
-
-def _own_targets(config: DictConfig | None) -> list[str]:
-    """Return the ``_target_``s of a configuration that are a project's own code."""
-    targets = re.findall(r"\b_target_: ([\w.]+)", OmegaConf.to_yaml(config or {}))
-    return [target for target in targets if target.partition(".")[0] not in LIBRARIES]
 
 
 def _check_strategy(config: DictConfig) -> None:

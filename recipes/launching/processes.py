@@ -19,6 +19,7 @@ from omegaconf import DictConfig, OmegaConf
 
 from recipes.configuration.hydra_context import hydra_job, with_current_hydra
 from recipes.configuration.search_path import CONF
+from recipes.launching.child_processes import import_as_script, release_start_method
 from recipes.storage import trials  # noqa: F401  (the workers need its resolver to read a trial's hydra section)
 from recipes.tracking.logs import LOG
 from recipes.training.slurm import Requeued
@@ -75,8 +76,6 @@ def start_workers(config: DictConfig, processes: int) -> Record:
     from recipes.launching.agent import _run_in_workers, _WorkerError
     from recipes.training import job
 
-    if multiprocessing.get_start_method() == "loky":  # joblib's, which the children would not know
-        multiprocessing.set_start_method("forkserver", force=True)
     hydra = with_current_hydra(config)
     _renew_server(dict(HydraConfig.get().job.env_set) if hydra is not None else {})
     targets = (config[group]._target_ for group in ("data", "model"))
@@ -136,13 +135,20 @@ def _start_server() -> None:
         signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
 
-def _run_worker(config: DictConfig, hydra: DictConfig | None) -> Record | None:
+def run_here(config: DictConfig) -> Record | None:
+    """Run :func:`recipes.training.job.run` in this process, which is one of the run's workers."""
     from recipes.training import job
 
+    import_as_script(config)
+    return job.run(config)
+
+
+def _run_worker(config: DictConfig, hydra: DictConfig | None) -> Record | None:
+    release_start_method()  # a child of multiprocessing has the one with which it was started
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGINT])
     with hydra_job(hydra) if hydra is not None else nullcontext():
         try:
-            return job.run(config)
+            return run_here(config)
         except SystemExit as stop:
             if stop.code or isinstance(stop, Requeued):
                 raise
