@@ -65,7 +65,12 @@ def _with_closure(step: Callable[..., Any], closure: Callable[[], Tensor]) -> No
 
 def wrapped_by(optimizer: Any) -> Optimizer | None:
     """Return the optimizer that a wrapper such as SAM or Lookahead holds, or None."""
-    return next((each for each in vars(optimizer).values() if isinstance(each, Optimizer)), None)
+    return next((each for each in vars(optimizer).values() if _is_a(each, Optimizer)), None)
+
+
+def _is_a(value: Any, kind: type) -> bool:
+    """Return what ``isinstance`` does, which raises for a dead weak proxy."""
+    return issubclass(type(value), kind)
 
 
 @contextmanager
@@ -120,7 +125,7 @@ class _Copier:
         return other
 
     def _attribute(self, value: Any) -> Any:
-        if isinstance(value, Optimizer):
+        if _is_a(value, Optimizer):
             return self._once(self.optimizer, value)
         if type(value) in (list, tuple):
             return type(value)(map(self._attribute, value))
@@ -169,4 +174,4 @@ class _SideEffectGuard(TorchDispatchMode):
 
 def _storage_address(t: Any) -> int:
     """Return the storage address of a tensor, or 0 for any other object."""
-    return getattr(t, "_local_tensor", t).untyped_storage().data_ptr() if isinstance(t, Tensor) else 0
+    return getattr(t, "_local_tensor", t).untyped_storage().data_ptr() if _is_a(t, Tensor) else 0
