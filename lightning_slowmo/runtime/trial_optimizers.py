@@ -41,14 +41,18 @@ class Trial:
     def step(self, gradient: float) -> None:
         """Take a step in which all elements have this gradient."""
 
+        def set_gradient(p: Tensor) -> None:
+            dense = torch.full_like(p, gradient)
+            p.grad = dense.to_sparse() if isinstance(self.optimizer, torch.optim.SparseAdam) else dense
+
         def closure() -> Tensor:
             for p in self.parameters:
                 if p.grad is None or not p.grad.any():  # the step has cleared it, to have it computed again
-                    p.grad = torch.full_like(p, gradient)
+                    set_gradient(p)
             return torch.zeros(())
 
         for p in self.parameters:
-            p.grad = torch.full_like(p, gradient)
+            set_gradient(p)
         _with_closure(self.optimizer.step, closure)
 
 
@@ -92,16 +96,22 @@ def _constructed(optimizer: Any, parameters: list[Parameter], options: Mapping[s
 @contextmanager
 def guarded_instance(optimizer: Optimizer, options: Mapping[str, Any]) -> Iterator[Trial]:
     """Yield a :func:`new_instance`, in a context in which a collective raises :class:`CollectiveError`."""
-    with _SideEffectGuard(optimizer), new_instance(optimizer, options) as trial:
+    with _guarded(optimizer), new_instance(optimizer, options) as trial:
         yield trial
 
 
 @contextmanager
 def guarded_copy(optimizer: Optimizer, options: Mapping[str, Any]) -> Iterator[Trial]:
     """Yield a copy with one parameter for each of the optimizer's, in such a context."""
-    with _SideEffectGuard(optimizer):
+    with _guarded(optimizer):
         other = _Copier().optimizer(optimizer)
         yield Trial(other, [p for group in other.param_groups for p in group["params"]], options)
+
+
+@contextmanager
+def _guarded(optimizer: Optimizer) -> Iterator[None]:
+    with torch.compiler.set_stance("force_eager"), _SideEffectGuard(optimizer):  # it cannot see into compiled code
+        yield
 
 
 class _Copier:

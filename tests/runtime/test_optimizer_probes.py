@@ -212,6 +212,17 @@ def test_the_answers_depend_neither_on_annotations_nor_on_the_arguments_of_const
     assert "master" not in optimizer.state[p]
 
 
+@pytest.mark.filterwarnings("error:Trial steps")
+def test_sparse_and_compiled_steps_can_be_probed():
+    class Compiled(torch.optim.SGD):
+        def step(self, closure=None):
+            torch.compile(torch.sin, fullgraph=True)(self.param_groups[0]["params"][0])
+
+    p = torch.nn.Parameter(torch.ones(2))
+    assert weight_copy_keys(torch.optim.SparseAdam([p])) == ()
+    assert not runs_collectives(Compiled([p]))
+
+
 class Ascending(torch.optim.Optimizer):
     """Takes its gradient at other weights, and keeps the real ones meanwhile, as SAM does."""
 
