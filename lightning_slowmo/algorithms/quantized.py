@@ -64,6 +64,8 @@ class Quantized(QuantizedSettings):
         feedback in both phases, and Vargaftik et al. 2022 (arXiv 2108.08842) for the rounding after a rotation.
     """
 
+    _of_other_presets = (("bits", 2),)  # quantized_2bit
+
     def messages(self, workers: int) -> tuple[float, float]:
         """Return the sequential messages and the payloads of a two-shot all-reduce."""
         return EXCHANGES["two-shot"](workers)

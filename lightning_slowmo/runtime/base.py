@@ -56,6 +56,7 @@ class Algorithm(ABC):
     _preset: str | None = None  # the name by which the user has asked for it
     _keywords: tuple[str, ...] = ()  # the settings that were passed beside that name
     _left_open: tuple[str, ...] = ()  # the settings whose None leaves the value to the run, and so to its checkpoint
+    _of_other_presets: tuple[tuple[str, Any], ...] = ()  # settings that have a preset's name of their own
 
     def __new__(cls, *args: Any, **kwargs: Any) -> Any:
         """Name the right argument if a paper's symbol is given, as in ``SlowMo(tau=12)``, or another library's name."""

@@ -97,8 +97,9 @@ def resumed[Configuration: Algorithm](
 ) -> Configuration:
     """Return the configuration with which a run resumes.
 
-    A preset that is given by name takes the saved settings, except those that were passed beside the name. Anything
-    else that the user gives wins, with a warning that lists the differences.
+    A preset that is given by name takes the saved settings, except those that were passed beside the name, and
+    those that make a run another preset's. Anything else that the user gives wins, with a warning that lists the
+    differences.
 
     Args:
         given: the configuration that the user has asked for.
@@ -110,7 +111,9 @@ def resumed[Configuration: Algorithm](
         return given
     chosen = given
     if given._preset and saved["preset"] in (given._preset, None):
-        chosen = _marked(_with_values(given, saved["values"]), given._preset, given._keywords)
+        values = saved["values"]
+        own = {name: getattr(given, name) for name, other in given._of_other_presets if values.get(name) == other}
+        chosen = _marked(_with_values(given, values | own), given._preset, given._keywords)
     elif given._left_open and saved["values"]["class"] == type(given).__name__:
         kept = {name: saved["values"][name] for name in given._left_open if getattr(given, name) is None}
         chosen = overridden(given, kept)

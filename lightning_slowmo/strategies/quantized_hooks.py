@@ -45,7 +45,8 @@ def register_quantized_hook(
             Ray Train. On GPUs, give DDP a ``bucket_cap_mb`` of about a tenth of the gradients, between 16 and 64.
             On CPUs, give it a thirtieth, between 0.5 and 4.
         bits: the bits per element: 2, 4 or 8. With None, here and for ``error_feedback``, the optimizer decides, as
-            :class:`Quantized` describes. In a resumed run, None is the saved value, also for ``seed``.
+            :class:`Quantized` describes. In a resumed run, None is the saved value, also for ``seed``, but
+            not for 2 bits.
         seed: the seed of the rounding.
         node: a name or number that the processes behind one slow link share, such as a site's. By default it is the
             hostname, together with the node's rank if torchrun or ``NODE_RANK`` gives one.
@@ -125,7 +126,8 @@ def register_quantized_fsdp_hook(
         mesh: needed only if the model is sharded within each worker: the mesh that hybrid sharding would use. A third
             dimension is for tensor parallelism, whose ranks get the same data.
         bits: the bits per element: 2, 4 or 8. With None, here and for ``error_feedback``, the optimizer decides, as
-            :class:`Quantized` describes. In a resumed run, None is the saved value, also for ``seed``.
+            :class:`Quantized` describes. In a resumed run, None is the saved value, also for ``seed``, but
+            not for 2 bits.
         seed: the seed of the rounding.
         allow_divergence: whether replicas may differ. They then keep weights that are set after this call, and a
             divergence is a warning.

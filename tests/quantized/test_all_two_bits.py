@@ -265,7 +265,8 @@ def test_every_loop_and_rank_ends_with_the_same_bits_whatever_the_buckets():
 @pytest.mark.processes
 def test_a_resume_is_exact_and_may_change_the_bits():
     found = two_ranks()[0][0]
-    assert found["resumed"] == found["by the other name"] == found["whole"]
+    assert found["resumed"] == found["whole"]
+    assert found["by the other name"] == found["to 4"]
     assert len({found[name] for name in ("whole", "to 4", "to 2", "with 4")}) == 4
 
 

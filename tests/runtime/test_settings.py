@@ -10,8 +10,8 @@ import pytest
 import torch
 
 from lightning_slowmo import PRESETS, QSR, DiLoCo, Engine, Gossip, Identity, Ramp, SlowMo, Stages, TopK, Workers
-from lightning_slowmo.presets import SIMULATED
-from lightning_slowmo.runtime.settings import plain, rebuilt
+from lightning_slowmo.presets import SIMULATED, configuration
+from lightning_slowmo.runtime.settings import plain, rebuilt, resumed, stored
 from lightning_slowmo.strategies.lightning.arguments import with_settings
 from lightning_slowmo.topology import make
 
@@ -74,6 +74,23 @@ def test_an_object_or_another_name_wins_with_one_warning(given):
         assert resume(states, given).algorithm == DiLoCo(30, outer_momentum=0.6)
     (warning,) = caught
     assert "sync_every=30 instead of 4, outer_momentum=0.6 instead of None." in str(warning.message)
+
+
+@pytest.mark.parametrize(
+    ("saved", "given", "bits"),
+    [
+        ("quantized_2bit", "quantized", None),
+        ("quantized", "quantized_2bit", 2),
+        ("quantized_2bit", "quantized_2bit", 2),
+    ],
+)
+def test_a_quantized_preset_resumes_with_its_own_bits_and_the_saved_seed(saved, given, bits):
+    chosen = resumed(configuration(given), stored(with_settings("a test", saved, {"seed": 7})), report=False)
+    assert (chosen.bits, chosen.seed) == (bits, 7)
+
+
+def test_bits_without_a_preset_of_their_own_are_kept():
+    assert resumed(configuration("quantized"), stored(with_settings("a test", "quantized", {"bits": 8}))).bits == 8
 
 
 @dataclass(frozen=True)
