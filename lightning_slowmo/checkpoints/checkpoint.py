@@ -164,7 +164,7 @@ def load(
     path: Any,
     io: Any,
     optimizers: Sequence[Optimizer],
-    root: Any = None,
+    folders: Sequence[Any] = (),
     **options: Any,
 ) -> Mapping[str, Any]:
     """Collective: resume exactly if every rank finds its per-worker file, else from the averaged model.
@@ -176,7 +176,7 @@ def load(
         path: path of Lightning's file.
         io: Lightning's checkpoint I/O plugin.
         optimizers: the model's optimizers.
-        root: this process's folder for the per-worker files that it cannot write beside rank 0's checkpoints.
+        folders: the folders in which this process may have its per-worker file, if that is not beside ``path``.
         options: keyword arguments for ``io.load_checkpoint``.
 
     Returns:
@@ -206,7 +206,7 @@ def load(
     elif not shared["worker_files"]:
         rank_zero_info("Resuming from the averaged model: the checkpoint was saved with save_worker_state=False.")
     else:
-        local = _read_worker_state(engine, shared, files, path, io, root)
+        local = _read_worker_state(engine, shared, files, path, io, folders)
     extra = {}
     if _load_weights(engine, shared, local or {}) and local:
         for index, optimizer in enumerate(optimizers[: len(local["optimizers"])]):
@@ -226,7 +226,7 @@ def load(
 
 
 def _read_worker_state(
-    engine: Engine, shared: Mapping[str, Any], files: SavedFiles, path: Any, io: Any, root: Any
+    engine: Engine, shared: Mapping[str, Any], files: SavedFiles, path: Any, io: Any, folders: Sequence[Any]
 ) -> dict[str, Any] | None:
     """Collective: return this process's state; None on all ranks, with a warning, if one cannot use its file."""
 
@@ -235,7 +235,7 @@ def _read_worker_state(
         if moved := files.moved_file(rank):
             return moved
         file = worker_file(path, rank)
-        return find_worker_file(file, shared["name"], path, root) if is_local(file) else file
+        return find_worker_file(file, shared["name"], path, folders) if is_local(file) else file
 
     def read(rank: int | str) -> dict[str, Any]:
         return files.worker_state(worker_files.read_named(files.reader.read, file_of(rank), shared["name"]))

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any, override
 from zipfile import ZipFile
 
-from lightning_slowmo.checkpoints.checkpoint import KEY
+from lightning_slowmo.engine.migrations.files import KEY
 
 
 def lacks_optimizers(file: Path) -> bool:

@@ -45,7 +45,7 @@ def name_in(path: Path) -> str | None:
     return found[0].decode() if found else None
 
 
-def find_worker_file(expected: str, name: str, path: Any, root: Any = None) -> str:
+def find_worker_file(expected: str, name: str, path: Any, further: Sequence[Any] = ()) -> str:
     """Return a rank's file of the checkpoint with a name, also if the checkpoint was renamed, moved, copied or linked.
 
     It is searched beside the path and each link that this leads through, and then in the folders above these.
@@ -54,7 +54,8 @@ def find_worker_file(expected: str, name: str, path: Any, root: Any = None) -> s
         expected: the file's path if nothing has happened to the checkpoint. It is returned unless another one matches.
         name: the name in the main file.
         path: the path from which the main file was read.
-        root: a further folder to search, in which this process keeps the files that it cannot write elsewhere.
+        further: more folders to search, such as that in which this process keeps the files that it cannot write
+            elsewhere.
     """
     file = Path(expected)
     versions = f"{file.stem}.*"  # also those of an interrupted save or move
@@ -62,7 +63,7 @@ def find_worker_file(expected: str, name: str, path: Any, root: Any = None) -> s
         return str(own)
     links = _chain_of_links(Path(str(path).removeprefix("file://")).expanduser().absolute())
     folders = [folder for link in links for folder in (link.parent, link.parent.resolve())]
-    folders += [Path(root)] if root else []
+    folders += [Path(folder).absolute() for folder in further]
     for folder in dict.fromkeys([*folders, *(above for each in folders for above in each.parents)]):
         found: dict[Path, Path] = {}  # by their folders
         with suppress(OSError):

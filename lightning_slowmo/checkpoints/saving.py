@@ -37,10 +37,11 @@ def gather_objects(workers: Workers, local: Any) -> list[Any]:
     """Collective: return each rank's object. After ``fit`` the control group is closed, so the default one is used."""
     if workers.control is not None or not dist.is_initialized():
         return workers.gather_objects(local)
-    return _gather_in(None, local)
+    return gather_in(None, local)
 
 
-def _gather_in(group: Any, local: Any) -> list[Any]:
+def gather_in(group: Any, local: Any) -> list[Any]:
+    """Collective: return the object of each rank of a process group; None is the default one."""
     objects = [local] * dist.get_world_size(group)
     dist.all_gather_object(objects, local, group)
     return objects
@@ -66,7 +67,7 @@ class Save:
         elif writes_async(io):
             if workers not in _background_groups:
                 _background_groups[workers] = new_group("gloo", workers.timeout)
-            self._gather = partial(_gather_in, _background_groups[workers])
+            self._gather = partial(gather_in, _background_groups[workers])
         if writes_async(io):
             io._ensure_setup()
             after_pending_writes(io, partial(self._gather, None))  # no rank still removes the folder of the new files

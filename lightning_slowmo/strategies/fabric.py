@@ -34,6 +34,7 @@ from lightning_slowmo.strategies.adapters.equal_weights import sending_only_diff
 from lightning_slowmo.strategies.adapters.optimizer_steps import held_by
 from lightning_slowmo.strategies.fabric_evaluation import Evaluations
 from lightning_slowmo.strategies.lightning.command_line import naming_options
+from lightning_slowmo.strategies.lightning.first_host import located_by_fabric
 from lightning_slowmo.strategies.lightning.lightning_patches import fork_in_notebooks, require_internals
 from lightning_slowmo.strategies.lightning.small_messages import SmallMessages, place_of
 from lightning_slowmo.strategies.options import as_timeout, take_arguments
@@ -226,8 +227,9 @@ class SlowMoFabricStrategy(LocalSteps, StreamsCheckpoints, SmallMessages, DDPStr
     @override
     def load_checkpoint(self, path: Any, state: Any = None, *args: Any, **kwargs: Any) -> dict[str, Any]:
         """Restore the state: exactly if it has an optimizer; otherwise the algorithm restarts from the weights."""
-        path = worker_files.checkpoint_at(path)
-        remainder = super().load_checkpoint(path, state, *args, **kwargs)
+        with located_by_fabric(self, path, state) as located:
+            path = worker_files.checkpoint_at(located.path)
+            remainder = super().load_checkpoint(located.received or path, state, *args, **kwargs)
         if self.engine and isinstance(state, dict) and any(isinstance(entry, Optimizer) for entry in state.values()):
             loaded = [each for each in self._optimizers if any(each is entry for entry in state.values())]
             if len(loaded) == len(remainder.get(checkpoints.KEY, {}).get("order", ())) < len(self._optimizers):
@@ -235,7 +237,9 @@ class SlowMoFabricStrategy(LocalSteps, StreamsCheckpoints, SmallMessages, DDPStr
                 self._attach()
             files, weights_only = (path, self.checkpoint_io), kwargs.get("weights_only")
             options = {} if weights_only is None else {"weights_only": weights_only}
-            checkpoints.load(self.engine, remainder, self.global_rank, *files, self._optimizers, **options)
+            checkpoints.load(
+                self.engine, remainder, self.global_rank, *files, self._optimizers, located.folders, **options
+            )
             if self.is_global_zero:
                 self._tracker.continue_list(remainder, path)
             remainder.pop(checkpoints.KEY, None)

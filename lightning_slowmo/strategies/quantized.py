@@ -30,6 +30,7 @@ from lightning_slowmo.strategies.adapters.quantized_loop import EqualModels, Equ
 from lightning_slowmo.strategies.adapters.quantized_options import check_node, check_strategy_options, settings_of
 from lightning_slowmo.strategies.fit.sync_log import _describe_link, describe_volume, gradient_bytes, hook_metrics
 from lightning_slowmo.strategies.lightning import typed_bases
+from lightning_slowmo.strategies.lightning.first_host import LoadsFromFirstHost, located_by_fabric
 from lightning_slowmo.strategies.lightning.lightning_patches import (
     USE_TESTED_VERSION,
     Patches,
@@ -92,7 +93,7 @@ class _HookedDDP(StreamsCheckpoints):
         return ddp, hook
 
 
-class _QuantizedFit(EqualModels, typed_bases.Strategy):
+class _QuantizedFit(EqualModels, LoadsFromFirstHost):
     """Seeds a hook's rounding from the Trainer's step, and reports and logs its bytes."""
 
     package: ClassVar[Any]
@@ -236,7 +237,8 @@ class QuantizedMixin(_HookedDDP, _QuantizedFit, typed_bases.DDPStrategy):
 
     Args:
         bits: the bits per element: 2, 4 or 8. With None, here and for ``error_feedback``, the optimizer decides, as
-            :class:`Quantized` describes. In a resumed run, None is the saved value, also for ``seed``.
+            :class:`Quantized` describes. In a resumed run, None is the saved value, also for ``seed``, but
+            not for 2 bits.
         seed: the seed of the rounding.
         node: a name or number that the processes behind one slow link share: a site's, or the machine's if each GPU has
             a pod of its own. By default it is Lightning's node rank.
@@ -395,7 +397,8 @@ class QuantizedFabricStrategy(_HookedDDP, _SavedPasses, lightning.fabric.strateg
 
     Args:
         bits: the bits per element: 2, 4 or 8. With None, here and for ``error_feedback``, the optimizer decides, as
-            :class:`Quantized` describes. In a resumed run, None is the saved value, also for ``seed``.
+            :class:`Quantized` describes. In a resumed run, None is the saved value, also for ``seed``, but
+            not for 2 bits.
         seed: the seed of the rounding.
         node: a name or number that the processes behind one slow link share: a site's, or the machine's if each GPU has
             a pod of its own. By default it is Lightning's node rank.
@@ -426,6 +429,12 @@ class QuantizedFabricStrategy(_HookedDDP, _SavedPasses, lightning.fabric.strateg
         ddp, hook = self._wrap_and_hook(super().setup_module, module, self.node_rank)
         self._add_hook(hook)
         return ddp
+
+    @override
+    def load_checkpoint(self, path: Any, state: Any = None, *args: Any, **kwargs: Any) -> dict[str, Any]:
+        """Load a state from a checkpoint, which only the first host needs to have."""
+        with located_by_fabric(self, path, state) as located:
+            return super().load_checkpoint(located.received or located.path, state, *args, **kwargs)
 
     @override
     def _hook_of(self, model: Module) -> QuantizedHook | None:

@@ -31,6 +31,7 @@ from lightning_slowmo.strategies.adapters.quantized_options import settings_of
 from lightning_slowmo.strategies.adapters.worker_mesh import WorkerMesh
 from lightning_slowmo.strategies.fit.sync_log import _describe_link
 from lightning_slowmo.strategies.lightning import typed_bases
+from lightning_slowmo.strategies.lightning.first_host import keeping_own_path, located_by
 from lightning_slowmo.strategies.lightning.lightning_patches import Patches, require_internals
 from lightning_slowmo.strategies.lightning.startup import StartupHooks
 from lightning_slowmo.strategies.options import as_timeout
@@ -89,7 +90,8 @@ class QuantizedShardedMixin(
 
     Args:
         bits: the bits per element: 2, 4 or 8. With None, here and for ``error_feedback``, the optimizer decides, as
-            :class:`Quantized` describes. In a resumed run, None is the saved value, also for ``seed``.
+            :class:`Quantized` describes. In a resumed run, None is the saved value, also for ``seed``, but
+            not for 2 bits.
         seed: the seed of the rounding.
         workers: the number of replicas; None for one on each machine. Each has consecutive ranks.
         tensor_parallel_size: the processes that share each tensor-parallel layer. FSDP2 gets the rest of a worker.
@@ -183,8 +185,8 @@ class QuantizedShardedMixin(
     @override
     def load_checkpoint(self, checkpoint_path: Any, weights_only: bool | None = None) -> dict[str, Any]:
         """Load as ModelParallelStrategy does, with ``weights_only`` for all parts of a folder."""
-        path = finish_save(_mounted(self.broadcast(checkpoint_path)))
-        with reading_folders(weights_only), sending_only_differences():
+        path = finish_save(_mounted(checkpoint_path))
+        with reading_folders(weights_only), sending_only_differences(), keeping_own_path(self):
             return super().load_checkpoint(path, weights_only=weights_only)
 
     @override
@@ -222,7 +224,8 @@ class QuantizedModelParallelFabricStrategy(
         parallelize_fn: a function that gets a model and this worker's device mesh, and returns the sharded model.
             Without one, shard the model over ``fabric.strategy.device_mesh`` before ``fabric.setup``.
         bits: the bits per element: 2, 4 or 8. With None, here and for ``error_feedback``, the optimizer decides, as
-            :class:`Quantized` describes. In a resumed run, None is the saved value, also for ``seed``.
+            :class:`Quantized` describes. In a resumed run, None is the saved value, also for ``seed``, but
+            not for 2 bits.
         seed: the seed of the rounding.
         workers: as for :class:`QuantizedModelParallelStrategy`.
         tensor_parallel_size: as for :class:`QuantizedModelParallelStrategy`.
@@ -295,9 +298,10 @@ class QuantizedModelParallelFabricStrategy(
         self, path: Any, state: Any = None, strict: bool = True, weights_only: bool | None = None
     ) -> dict[str, Any]:
         """Load as ModelParallelStrategy does, with ``weights_only`` for all parts of a folder."""
-        path = finish_save(_mounted(self.broadcast(path)))
-        with reading_folders(weights_only), sending_only_differences():
-            return super().load_checkpoint(path, state, strict, weights_only_by_default(weights_only))
+        with located_by(self, path) as located:
+            path = finish_save(_mounted(located.received or located.path))
+            with reading_folders(weights_only), sending_only_differences(), keeping_own_path(self):
+                return super().load_checkpoint(path, state, strict, weights_only_by_default(weights_only))
 
     @override
     def _hook_of(self, model: Module) -> QuantizedFSDPHook | None:

@@ -46,6 +46,7 @@ from lightning_slowmo.strategies.base import EngineStrategy
 from lightning_slowmo.strategies.fit.unsharded_layers import UnshardedLayers
 from lightning_slowmo.strategies.lightning import typed_bases
 from lightning_slowmo.strategies.lightning.command_line import naming_options
+from lightning_slowmo.strategies.lightning.first_host import keeping_own_path
 from lightning_slowmo.strategies.lightning.lightning_patches import Patches
 from lightning_slowmo.strategies.options import as_timeout, take_arguments
 from lightning_slowmo.strategies.qsdp import QSDP
@@ -306,18 +307,18 @@ class ShardedMixin(WorkerMesh, LoadsAfterSetup, EngineStrategy, typed_bases.Mode
     @override
     def _read_checkpoint(self, *args: Any, **kwargs: Any) -> dict[str, Any]:
         """Load the weights, and return the rest. :meth:`load_optimizer_state_dict` reads a folder's other tensors."""
-        given = self.broadcast(str(self._checkpoint_path))
-        self._checkpoint_path = local_path(given) or given
+        self._checkpoint_path = local_path(self._checkpoint_path) or str(self._checkpoint_path)
+        given = str(self._located.received or self._checkpoint_path)
         file_system, name = url_to_fs(given)
         self._folder = folder_path(given) if not file_system.isfile(name) and file_system.isdir(name) else None
         if self._folder:
             finish_save(self._folder)
             optimizers, self.optimizers = self.optimizers, []
-            with reading_folders(self._load_options.get("weights_only")):
+            with reading_folders(self._load_options.get("weights_only")), keeping_own_path(self):
                 checkpoint = super()._read_checkpoint(*args, **kwargs)
             self.optimizers = optimizers
         else:
-            checkpoint = self._read_file(self._checkpoint_path)
+            checkpoint = self._read_file(local_path(given) or given)
             module = self._trainer.lightning_module
             load_whole_weights(module, checkpoint.pop("state_dict"), module.strict_loading)
         return {"optimizer_states": [], **checkpoint}

@@ -122,10 +122,11 @@ class CheckpointHooks(AveragedModelHooks):
         self.for_each_worker(
             lambda: restore(deep_copied(saved) if self.active_worker else saved)
         )  # optimizers alias the loaded tensors
-        files, root = (self._checkpoint_path, self.checkpoint_io), self._trainer.default_root_dir
+        files = self._checkpoint_path, self.checkpoint_io
+        folders = self._trainer.default_root_dir, *self._located.folders
         extra = self.for_each_worker(
             lambda: checkpoints.load(
-                self.engine, checkpoint, self.own_rank, *files, self.optimizers, root, **self._load_options
+                self.engine, checkpoint, self.own_rank, *files, self.optimizers, folders, **self._load_options
             )
         )
         if self.is_global_zero:

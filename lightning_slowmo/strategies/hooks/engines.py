@@ -18,13 +18,14 @@ from lightning_slowmo.strategies.fit.padding import Padding
 from lightning_slowmo.strategies.fit.skipping import Skipping
 from lightning_slowmo.strategies.fit.stopping import Stopping
 from lightning_slowmo.strategies.fit.sync_log import SyncLog
+from lightning_slowmo.strategies.lightning.first_host import LoadsFromFirstHost
 from lightning_slowmo.strategies.lightning.lightning_patches import Patches, require_internals
 from lightning_slowmo.strategies.lightning.startup import StartupHooks
 from lightning_slowmo.strategies.lightning.typed_bases import Trainer
 from lightning_slowmo.strategies.options import Options
 
 
-class HoldsEngines(StreamsCheckpoints, StartupHooks):
+class HoldsEngines(StreamsCheckpoints, LoadsFromFirstHost, StartupHooks):
     """Holds one engine per worker in this process."""
 
     package: ClassVar[ModuleType]

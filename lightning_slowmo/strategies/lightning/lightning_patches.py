@@ -44,6 +44,7 @@ LIGHTNING_INTERNALS = {
         ("precision_plugin._after_closure", "checks the weights right before a step", "no worker steps"),
         ("precision_plugin.clip_grad_by_norm", "clips shards of several meshes", "torch refuses to clip them"),
         ("_checkpoint_connector._restore_modules_and_callbacks", "gets weights_only", "no sharded strategy starts"),
+        ("_checkpoint_connector.resume_start", "loads rank 0's checkpoint", "a resume needs a shared disk"),
         # These are only read.
         ("fit_loop.epoch_loop._should_check_val_epoch", "finds epochs with validations", "timed ones may hang"),
         ("_val_check_time_interval", "detects time-based validation", "timed validations may hang"),
