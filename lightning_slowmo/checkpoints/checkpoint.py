@@ -5,6 +5,7 @@ from collections.abc import Callable, Mapping, Sequence
 from copy import deepcopy
 from functools import cache, partial
 from math import isclose
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -48,7 +49,13 @@ def prepare(engine: Engine, checkpoint: Mapping[str, Any]) -> None:
 
 
 def save(
-    engine: Engine, checkpoint: dict[str, Any], path: Any, rank: int, io: Any, write_main: Callable[[], None]
+    engine: Engine,
+    checkpoint: dict[str, Any],
+    path: Any,
+    rank: int,
+    io: Any,
+    write_main: Callable[[], None],
+    earlier: Sequence[Path] = (),
 ) -> None:
     """Collective: add the shared state to a checkpoint, and write it with the per-worker files.
 
@@ -59,11 +66,12 @@ def save(
         rank: global rank of this process.
         io: Lightning's checkpoint I/O plugin.
         write_main: writes Lightning's file, or does nothing on a rank that has none to write.
+        earlier: the run's earlier checkpoints, whose per-worker files give way on a full disk.
     """
     add_shared_state(engine, checkpoint, rank, path)
     if rank == 0 and engine._save_worker_state:
         worker_files.make_hidden_folder(path, io)
-    files = Save(engine.workers, path, io, rank)
+    files = Save(engine.workers, path, io, rank, earlier)
     add_worker_file(engine, checkpoint, files, rank, {})
     files.commit(write_main)
 

@@ -161,6 +161,11 @@ class CheckpointTracker:
             after_pending_writes(io, partial(self._warn_once, leftovers, rank))
         return place(saving)
 
+    @property
+    def saved(self) -> list[Path]:
+        """The paths to which this run has saved, the oldest first. Only rank 0 knows them."""
+        return [*self._saved]
+
     def after_save(self, path: Any, io: Any, name: str) -> None:
         """Look for a main file as soon as it is written: a script may delete it before the next save. Rank 0 only."""
         if file := on_disk(path):

@@ -220,7 +220,7 @@ class SlowMoFabricStrategy(LocalSteps, StreamsCheckpoints, SmallMessages, DDPStr
             write(path, state, *args, **kwargs)
 
         of_first = self._tracker.clean_up(path, io, self.engine.workers, self.global_rank, self.world_size)
-        checkpoints.save(self.engine, state, of_first, self.global_rank, io, write_main)
+        checkpoints.save(self.engine, state, of_first, self.global_rank, io, write_main, self._tracker.saved)
         if self.is_global_zero:
             self._tracker.after_save(path, io, state[checkpoints.KEY]["name"])
 

@@ -24,6 +24,7 @@ from lightning.pytorch.strategies import ModelParallelStrategy
 from lightning_utilities.core.rank_zero import rank_zero_warn
 from torch import Tensor
 from torch.nn.utils import get_total_norm
+from torch.utils._pytree import tree_map
 
 from lightning_slowmo.checkpoints import checkpoint as checkpoints
 from lightning_slowmo.checkpoints.checkpoint_io import inner_plugin
@@ -294,6 +295,8 @@ class ShardedMixin(WorkerMesh, LoadsAfterSetup, EngineStrategy, typed_bases.Mode
     @override
     def _write_checkpoint(self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any) -> None:
         """Collective: let worker 0 write the averaged model, its optimizers and the shared state."""
+        if checkpoints.KEY in checkpoint:  # writing takes it apart, and a full disk makes a second attempt
+            checkpoint = checkpoint | {checkpoints.KEY: tree_map(lambda leaf: leaf, checkpoint[checkpoints.KEY])}
         if self._single_file:
             self._sharded_checkpoint().gather_slow_state(checkpoint)
             if self.is_global_zero:  # ModelParallelStrategy would take a URL for a local path, and follow a link

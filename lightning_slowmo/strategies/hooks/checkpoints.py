@@ -80,7 +80,7 @@ class CheckpointHooks(AveragedModelHooks):
             worker_files.make_hidden_folder(filepath, io)
         if self._saves_alone():
             write_main()  # as under DDP, the file exists before a collective can fail
-        save = Save(self.workers, self._remove_worker_files(keep=filepath), io, self.global_rank)
+        save = Save(self.workers, self._remove_worker_files(keep=filepath), io, self.global_rank, self._tracker.saved)
         self.for_each_worker(lambda: checkpoints.add_worker_file(self.engine, checkpoint, save, self.own_rank, extra))
         if self.is_global_zero:
             self._tracker.add_list(checkpoint, filepath)
