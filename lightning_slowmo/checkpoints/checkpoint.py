@@ -17,13 +17,19 @@ from torch.optim import Optimizer
 
 from lightning_slowmo.checkpoints import worker_files
 from lightning_slowmo.checkpoints.checkpoint_io import is_local
+from lightning_slowmo.checkpoints.duplicates import results_in, without_sent_values
 from lightning_slowmo.checkpoints.file_names import find_worker_file, make_name
-from lightning_slowmo.checkpoints.node_files import omit_duplicates, restore_duplicates
-from lightning_slowmo.checkpoints.optimizer_state import has_packed_state, load_optimizer, without_main_file
+from lightning_slowmo.checkpoints.node_files import omit_duplicates, restore_duplicates, with_leaves
+from lightning_slowmo.checkpoints.optimizer_state import (
+    IN_MAIN_FILE,
+    has_packed_state,
+    load_optimizer,
+    without_main_file,
+)
 from lightning_slowmo.checkpoints.saving import Save, gather_objects
 from lightning_slowmo.checkpoints.worker_files import worker_file
 from lightning_slowmo.communication.buckets import local_tensor
-from lightning_slowmo.communication.checksums import norms
+from lightning_slowmo.communication.checksums import _digest, checksums, norms
 from lightning_slowmo.communication.sharding import is_sharded, with_plain_shards
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.engine.engine import Engine
@@ -111,11 +117,18 @@ def add_worker_file(
     engine: Engine, checkpoint: dict[str, Any], files: Save, rank: int | str, extra: Mapping[str, Any]
 ) -> None:
     """Collective: add this rank's state, and any ``extra``, to the save of a checkpoint that has the shared state."""
-    name = checkpoint[KEY]["name"] = broadcast_object(engine.workers, checkpoint[KEY]["name"])  # shards differ
+    gather = partial(gather_objects, engine.workers)
+    state = _worker_state(engine) if engine._save_worker_state else {}
+    results = results_in(state.get("state")) if isinstance(rank, int) else {}
+    digest = _digest([*results, *checksums(results.values()).tolist()])
+    names, digests = zip(*gather((checkpoint[KEY]["name"], digest)), strict=True)
+    name = checkpoint[KEY]["name"] = names[0]  # shards differ
     if not engine._save_worker_state:
         return
-    local = {"name": name, "extra": dict(extra), **_worker_state(engine)}
-    gather = partial(gather_objects, engine.workers)
+    local = {"name": name, "extra": dict(extra), **state}
+    if results and len(set(digests)) == 1:
+        checkpoint[KEY]["results"] = results
+        local["state"] = with_leaves(local["state"], dict.fromkeys(results, IN_MAIN_FILE))
     if checkpoint[KEY]["optimizers"]:
         swapped = [kept for _, kept in engine.averaged_model.local_values or ()]
         saved = len(checkpoint.get("optimizer_states", local["optimizers"]))  # a module may keep further optimizers
@@ -141,7 +154,7 @@ def _worker_state(engine: Engine) -> dict[str, Any]:
         "shown": shown,
         "tensors": tensors | {name: local_tensor(t) for name, t in engine.replica.local_tensors().items()},
         "optimizers": [engine.averaged_model.local_optimizer_state(each) for each in engine.replica.optimizers],
-        "state": engine.local_state(),
+        "state": without_sent_values(engine, engine.local_state(), {t: local_values.get(t, t) for t in names}),
         "worker": engine.workers.rank,
     }
 
@@ -267,7 +280,8 @@ def _read_worker_state(
     if problems:
         rank_zero_warn(f"Resuming from the averaged model: the per-worker state of {', of '.join(problems)}.")
         return None
-    return restore_duplicates(local, engine.workers, map_file_of)
+    local = restore_duplicates(local, engine.workers, map_file_of)
+    return local | {"state": with_leaves(local["state"], shared["results"])} if "results" in shared else local
 
 
 def _load_weights(engine: Engine, shared: Mapping[str, Any], local: Mapping[str, Any]) -> bool:

@@ -70,14 +70,18 @@ class PendingSync:
     def from_state_dict(
         cls, saved: Mapping[str, Any], parameters: Mapping[str, Tensor], offload: bool = False
     ) -> PendingSync:
-        """Restore the result of :meth:`state_dict`, given the parameters by name; ``offload`` keeps it on the CPU."""
+        """Restore the result of :meth:`state_dict`, given the parameters by name; ``offload`` keeps it on the CPU.
+
+        Sent values that a checkpoint has left out are read from the parameters.
+        """
         slices = {parameters[name]: slice(*rows) for name, rows in saved["slices"].items() if name in parameters}
         in_flight = []
         for (members, group, sent, mean), rows in zip_longest(saved["in_flight"], saved.get("first_rows", ())):
             first = {parameters[members[0]]: slice(*rows)} if rows else {}
             bucket = Bucket([parameters[name] for name in members], group, slices=slices | first)
             device = "cpu" if offload else bucket.tensors[0].device
-            sent, mean = (x.to(device, precise(bucket.tensors[0].dtype), copy=True) for x in (sent, mean))
+            values = bucket.read() if sent is None else sent
+            sent, mean = (x.to(device, precise(bucket.tensors[0].dtype), copy=True) for x in (values, mean))
             in_flight.append(InFlight(bucket, sent, mean.detach))
         overlapped, plain = saved.get("overlapped", bool(in_flight)), saved.get("plain", False)
         return cls(slices, tuple(in_flight), saved["step"], saved["apply_at"], overlapped=overlapped, plain=plain)

@@ -13,6 +13,7 @@ format   releases     what differs from the next format
 5        0.8          per-worker files end in ``.ckpt``; only they have a sharded model's optimizer and slow state
 6        0.9 - 0.11   the folder of per-worker files is directly beside the checkpoint
 7        0.12 - 0.17  the algorithm's settings are not stored
-8        from 0.18    this is today's
+8        0.18, 0.19   each per-worker file has the sent values and the results of the syncs in flight
+9        from 0.20    this is today's
 =======  ===========  ================================================================================================
 """

@@ -25,7 +25,7 @@ from lightning_slowmo.runtime.model_tensors import shared_tensors
 from lightning_slowmo.runtime.settings import resumed
 from lightning_slowmo.runtime.tensor_names import by_name
 
-KEY, FORMAT = "slowmo", 8
+KEY, FORMAT = "slowmo", 9
 """The key of the shared state in Lightning's file, and the format that this version writes."""
 
 NOTE = "lightning_slowmo"
@@ -71,7 +71,7 @@ def saved_files(checkpoint: Mapping[str, Any], reader: Reader) -> SavedFiles:
             f"The checkpoint has format {version}, and this version of lightning-slowmo reads formats up to {FORMAT}. "
             "Install a newer one."
         )
-    is_old = version < FORMAT and "state" in checkpoint.get(KEY, {})
+    is_old = version < 8 and "state" in checkpoint.get(KEY, {})
     return (FilesOfFormats3To7 if is_old else SavedFiles)(checkpoint, reader)
 
 
@@ -88,7 +88,7 @@ def with_earlier_suffix(file: str) -> str:
 
 
 class SavedFiles:
-    """The files of a checkpoint in today's format, which need no change."""
+    """The files of a checkpoint in format 8 or 9, which need no change."""
 
     def __init__(self, checkpoint: Mapping[str, Any], reader: Reader) -> None:
         self.checkpoint, self.reader, self.run = checkpoint, reader, reader.run
