@@ -182,7 +182,8 @@ def load_with_fabric(rank, top):
         torch.save({"code": RunsCode()}, "unsafe.pt")
         torch.save((module := Regression()).state_dict(), "raw.pt")
         fabric.load_raw("raw.pt", module)  # on one rank, as under DDP
-    found["unsafe"] = observed(partial(fabric.load, f"{DISK}/unsafe.pt"))
+    with torch.inference_mode():
+        found["unsafe"] = observed(partial(fabric.load, f"{DISK}/unsafe.pt"))
     found["has run"] = os.path.exists("has run")
     tempfile.tempdir = str(top / "absent")
     return found | {"no room": observed(partial(fabric.load, f"{DISK}/raw.pt"))}

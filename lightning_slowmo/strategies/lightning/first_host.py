@@ -67,21 +67,19 @@ class LoadsFromFirstHost(typed_bases.Strategy):
     """Lets all ranks of a Trainer load the checkpoint that rank 0 has chosen."""
 
     _located = Located(None)  # the checkpoint of this call of the Trainer
-    _connector: Any = None  # while it is patched
 
     @override
     def connect(self, model: Any) -> None:
         """Take the module at the start of each call of the Trainer."""
         super().connect(model)
-        if getattr(model, "_trainer", None):
-            self._connector = model._trainer._checkpoint_connector
-            self._connector.resume_start = self._resume_start
+        if connector := _connector_of(model):
+            connector.resume_start = partial(self._resume_start, connector)
 
-    def _resume_start(self, checkpoint_path: Any = None, weights_only: bool | None = None) -> None:
+    def _resume_start(self, connector: Any, checkpoint_path: Any = None, weights_only: bool | None = None) -> None:
         """Collective: read rank 0's checkpoint, if it has one."""
         with located_by(self, checkpoint_path) as self._located:
             try:
-                type(self._connector).resume_start(self._connector, self._located.path, weights_only=weights_only)
+                type(connector).resume_start(connector, self._located.path, weights_only=weights_only)
             finally:
                 self._located = self._located._replace(received=None)
 
@@ -93,7 +91,11 @@ class LoadsFromFirstHost(typed_bases.Strategy):
     @override
     def teardown(self) -> None:
         """Restore the checkpoint connector."""
-        if self._connector:
-            vars(self._connector).pop("resume_start", None)
-            self._connector = None
+        if connector := _connector_of(self.lightning_module):
+            vars(connector).pop("resume_start", None)
         super().teardown()
+
+
+def _connector_of(module: Any) -> Any:
+    """Return the checkpoint connector of a module's Trainer; None if it has no Trainer."""
+    return getattr(getattr(module, "_trainer", None), "_checkpoint_connector", None)
