@@ -42,6 +42,9 @@ from lightning_slowmo.runtime.schedules import (
 )
 from lightning_slowmo.runtime.settings import DERIVED
 
+SMALLEST_RATE = torch.finfo(torch.float32).tiny ** 0.5
+"""A smaller inner learning rate counts as 0. The slow momentum is divided by the rate, and must fit into float32."""
+
 
 class SlowMomentum(Optimizer):
     """Lines 7 and 8 of SlowMo's Algorithm 1; the gradient is x[t,0] - x[t,tau].
@@ -66,6 +69,8 @@ class SlowMomentum(Optimizer):
             x = [p for p in group["params"] if p.grad is not None]
             if not x:
                 continue
+            if abs(gamma) < SMALLEST_RATE:
+                gamma = 0.0
             difference = [p.grad for p in x]
             for p in x:
                 if "momentum" not in self.state[p]:

@@ -18,6 +18,7 @@ from lightning_slowmo import (
     LocalSGD,
 )
 from lightning_slowmo.algorithms.sensed_sgd import Sensing
+from lightning_slowmo.commands.check.shortened import PERIOD
 from lightning_slowmo.communication.buckets import local_tensor
 from tests.algorithms.presets import (
     ALL,
@@ -370,6 +371,22 @@ def test_other_dtypes_train_and_end_equal(workers, case):
         assert everywhere(workers, run.values()), dtype
         assert np.isfinite(run.values()).all(), dtype
         assert all(parameter.dtype == dtype for parameter in run.parameters), dtype
+
+
+VANISHING = [0.1, 1e-10, 1e-18, 1e-20, 1e-38, 1e-39, 1e-44, 1e-160, 1e-310, 0.0, -1e-40, 1e-44, 0.01]
+"""Around the limits of float32 and float64, and their roots. A schedule that is rounded may end just below 0."""
+
+
+@pytest.mark.filterwarnings("ignore:APMSqueeze froze")
+@taking_turns(2, each=[*SYNCS, *(name for name in VARIANTS if "QSR" in name)])
+def test_no_learning_rate_is_too_small(workers, case):
+    problem = replace(CHANGING, rates=tuple((rate, rate) for rate in VANISHING for _ in range(PERIOD)))
+    start = np.arange(20) % 2  # steps of any size move a zero
+    for dtype in (torch.float32, torch.float16) if "slowmo" in case else (torch.float32,):
+        run = training(workers, case, problem, dtype, start)
+        assert np.abs(run.trajectory()).max() < 5, dtype
+        run.engine.finish()
+        assert everywhere(workers, run.values()), dtype
 
 
 @taking_turns(2, each=SYNCS)
