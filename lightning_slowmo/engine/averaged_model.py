@@ -21,6 +21,7 @@ from lightning_slowmo.communication.workers import SyncError, Workers
 from lightning_slowmo.engine.merged_adapters import MergedAdapters
 from lightning_slowmo.engine.replica import Replica
 from lightning_slowmo.engine.single_writer import save_replicas_from_lowest_rank
+from lightning_slowmo.engine.tensors.common_values import keep_common_values
 from lightning_slowmo.engine.tensors.frozen import FrozenWeights
 from lightning_slowmo.engine.tensors.state import (
     average_weight_copies,
@@ -29,7 +30,7 @@ from lightning_slowmo.engine.tensors.state import (
     train_mode_holders,
     weight_copies,
 )
-from lightning_slowmo.runtime.base import average
+from lightning_slowmo.runtime.base import Runtime, average
 from lightning_slowmo.runtime.optimizer_probes import weight_copy_keys
 from lightning_slowmo.runtime.packed_state import copied
 
@@ -82,6 +83,7 @@ class AveragedModel:
         self._optimizer_managed = set[Tensor]()  # tensors that an optimizer's eval() may change
         self._train_modes: list[tuple[dict[str, Any], Any]] = []
         self._frozen: FrozenWeights | None = None  # sampled once the average was loaded
+        self._trainable = set[Tensor]()  # the swapped tensors that were not frozen then
         self.mixed, self.is_switched = set[Tensor](), False
         self.adapters = MergedAdapters(replica.module)
         self._sharded: list[Any] = [part for part in replica.module.modules() if hasattr(part, "reshard")]
@@ -109,6 +111,7 @@ class AveragedModel:
             self.replica.constraints.restore(hidden, self.local_values or ())
             self._checksums = checksums(t for t, _ in self.local_values or ())
             self._frozen = FrozenWeights(self.replica.module)
+            self._trainable = {t for t, _ in self.local_values or () if t.requires_grad}
 
     def _save_local_values(self, tensors: Iterable[Tensor]) -> None:
         offload = self.replica.offload
@@ -131,8 +134,7 @@ class AveragedModel:
         self._save_local_values((*trained, *changed, *self._optimizer_managed))
         with preserving(p for p in synced if p not in trained):
             for runtime in unequal:
-                if differing_tensors(self.workers, runtime.trained_parameters()):
-                    load[runtime]()
+                self._load_parameters(runtime, load[runtime])
                 average_weight_copies(runtime)
         if self.workers.node:  # DDP uses the buffers of a worker's first process; shards differ by design
             broadcast_if_different(Workers(self.workers.node), [t for t in changed if not hasattr(t, "_local_tensor")])
@@ -148,6 +150,13 @@ class AveragedModel:
             idle = self.workers.gather_from_peers(self.replica.was_idle)
             if source := idle.index(min(idle)):
                 broadcast_if_different(self.workers, buffers, source)
+
+    def _load_parameters(self, runtime: Runtime, load: Callable[[], None]) -> None:
+        """Collective: load a runtime's average, and correct it where it contradicts the values of all workers."""
+        parameters, saved = runtime.trained_parameters(), dict(self.local_values or ())
+        if differing := set(differing_tensors(self.workers, parameters)):
+            load()
+        keep_common_values(self.workers, {p: saved[p] for p in parameters if p in saved}, differing)
 
     def _trained(self) -> set[Tensor]:
         """Collective: return the parameters that any worker has trained. Unlike a sync, this records nothing."""
@@ -173,7 +182,7 @@ class AveragedModel:
 
     def values_after_leaving(self) -> dict[Tensor, Tensor]:
         """Return for each swapped tensor the values with which training continues; itself if it keeps its own."""
-        kept = None if self._must_stay() else self._edited()
+        kept = None if self._must_stay() else self._edited() | self._newly_frozen()
         return {t: t if kept is None or t in kept else saved for t, saved in self.local_values or ()}
 
     def _edited(self) -> set[Tensor]:
@@ -181,6 +190,10 @@ class AveragedModel:
         tensors = [t for t, _ in self.local_values or ()]
         same = (checksums(tensors) == self._checksums).tolist() if tensors else []
         return {t for t, equal in zip(tensors, same, strict=True) if not equal} - self._optimizer_managed
+
+    def _newly_frozen(self) -> set[Tensor]:
+        """Return the swapped tensors that were frozen for good since :meth:`enter`, and so keep the average."""
+        return self.replica.freezing.rest_in_average(self.replica.runtimes, self._trainable - self._optimizer_managed)
 
     def _has_switched_to(self, train_mode: bool) -> bool:
         return any(holder["train_mode"] == train_mode != before for holder, before in self._train_modes)
@@ -194,7 +207,7 @@ class AveragedModel:
         return self._has_switched_to(train_mode=True) or bool(self._frozen and self._frozen.changed())
 
     def leave(self, keep_switch: bool = False) -> None:
-        """Restore the local values, except in tensors that were overwritten since :meth:`enter`.
+        """Restore the local values, except in tensors that were overwritten or frozen since :meth:`enter`.
 
         Args:
             keep_switch: whether that may wait, as for :attr:`is_switched`.
@@ -206,7 +219,7 @@ class AveragedModel:
             self.is_switched = True
             return
         with self.adapters.unmerged():
-            edited = self._edited()
+            edited, frozen = self._edited(), self._newly_frozen()
             self.replica.overwrites.overwritten |= {t for t in edited if isinstance(t, Parameter)}
             if self._must_stay():
                 self.adopt()
@@ -214,9 +227,12 @@ class AveragedModel:
             for holder, mode in self._train_modes:
                 holder["train_mode"] = mode
             for t, saved in self.local_values:
-                if t not in edited:
+                if t not in edited and t not in frozen:
                     local_tensor(t).copy_(local_tensor(saved))
-        self.keep()
+        if frozen:
+            self.adopt()
+        else:
+            self.keep()
 
     def end_switch(self) -> None:
         """Restore the local values now, if that has had to wait."""
@@ -244,3 +260,4 @@ class AveragedModel:
     def keep(self) -> None:
         """Discard the saved local values, so that the module keeps its current ones."""
         self.local_values, self._frozen, self.mixed, self.is_switched = None, None, set(), False
+        self._trainable = set()

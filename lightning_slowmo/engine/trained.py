@@ -4,8 +4,9 @@ The evidence is a gradient or an optimizer's step, whatever ``requires_grad`` sa
 averaged model and the end of training all ask :meth:`TrainedParameters.gather`.
 
 * A runtime syncs a parameter from the first step at which it has a gradient. The parameter leaves once all workers have
-  frozen it, and none has trained it since its last sync. One that merely pauses, as a rare expert does, keeps its place
-  in the buckets and its slow state.
+  frozen it for good, as :mod:`~lightning_slowmo.engine.freezing` decides. A toggled one leaves only if it is frozen and
+  none has trained it since its last sync. One that merely lacks gradients, as a rare expert does, keeps its place in
+  the buckets and its slow state.
 * Before any gradient, and for an optimizer that steps without gradients, all parameters count that are not frozen.
   The first step therefore starts all of these from worker 0's values.
 * A parameter of the model that gets gradients, but that no runtime's optimizer steps, is *unowned*. It is averaged with
@@ -23,6 +24,7 @@ from torch.utils.hooks import RemovableHandle
 
 from lightning_slowmo.communication.buckets import is_local
 from lightning_slowmo.communication.workers import Workers
+from lightning_slowmo.engine.freezing import Freezing
 from lightning_slowmo.engine.ownership import Ownership
 from lightning_slowmo.engine.tensors.master_copies import has_plain_values
 from lightning_slowmo.runtime.base import Runtime
@@ -39,6 +41,8 @@ class Evidence(NamedTuple):
         recent: those among them that any worker would keep syncing.
         overwritten: those that any worker has overwritten.
         unowned: the other parameters that have had a gradient on any worker.
+        resting: the frozen parameters that any worker has kept out of syncs and outer steps since the last agreement.
+        toggled: those that any worker has seen return from being frozen.
     """
 
     held: set[Tensor]
@@ -47,11 +51,18 @@ class Evidence(NamedTuple):
     recent: set[Tensor]
     overwritten: set[Tensor]
     unowned: set[Tensor]
+    resting: set[Tensor]
+    toggled: set[Tensor]
+
+    @property
+    def frozen_for_good(self) -> set[Tensor]:
+        """The parameters that leave the syncs at once."""
+        return self.resting - self.trainable - self.toggled
 
     def to_sync(self, runtime: Runtime) -> list[Tensor]:
         """Return the parameters that a runtime syncs from now on."""
         own = [p for p in runtime.own_parameters() if p in self.held]
-        chosen = self.trainable if self.stepped.isdisjoint(own) else self.recent
+        chosen = self.trainable if self.stepped.isdisjoint(own) else self.recent - self.frozen_for_good
         return [p for p in own if p in chosen]
 
     def trained_by(self, runtime: Runtime) -> set[Tensor]:
@@ -67,8 +78,8 @@ class TrainedParameters:
         release: removes the hooks for good.
     """
 
-    def __init__(self, ownership: Ownership, workers: Workers) -> None:
-        self._ownership, self._workers = ownership, workers
+    def __init__(self, ownership: Ownership, workers: Workers, freezing: Freezing) -> None:
+        self._ownership, self._workers, self._freezing = ownership, workers, freezing
         self._agreed = set[Tensor]()  # the unowned parameters that all workers know of
         self._hooks: dict[Tensor, RemovableHandle] = {}
         self.release = finalize(self, _remove, self._hooks, self._hooks)
@@ -105,6 +116,8 @@ class TrainedParameters:
             return True
         if self._ownership.first_values or not self._ownership.with_gradients <= self._agreed:
             return True
+        if self._freezing.resting_in(runtime):
+            return True
         return {*map(id, runtime.stepped_parameters())} != {*map(id, runtime.synced)}
 
     def gather(self, runtimes: Sequence[Runtime]) -> Evidence:
@@ -118,6 +131,8 @@ class TrainedParameters:
             recent={p for runtime in runtimes if runtime.stepped for p in runtime.stepped_parameters()},
             overwritten={p for r in runtimes for p in r.overwritten or (r.synced if r.externally_modified else ())},
             unowned=self._ownership.with_gradients,
+            resting={p for runtime in runtimes for p in self._freezing.resting_in(runtime)},
+            toggled=self._freezing.toggled,
         )
         rows = self._workers.gather_objects([{names[p] for p in each if p in names} for each in local])
         held, *others = zip(*rows, strict=True)
@@ -126,7 +141,8 @@ class TrainedParameters:
         return Evidence(*({named[name] for name in each if name in named} for each in merged))
 
     def adopt(self, evidence: Evidence) -> None:
-        """Let this worker know the unowned parameters of all workers."""
+        """Let this worker know the unowned and the frozen parameters of all workers."""
+        self._freezing.agree(evidence.resting, evidence.frozen_for_good)
         self._agreed = evidence.unowned
         self.add(evidence.unowned)
 

@@ -278,13 +278,17 @@ class Runtime(ABC):
         """
         if not self.stepped:
             return [p for p in self.own_parameters() if p.requires_grad]
-        period = max(self.period * self.fragments, self.steps_since_sync, RECENT_STEPS * self.communicates_every_step)
-        synced, last_sync = {*map(id, self.synced)}, self.steps - period
+        synced, last_sync = {*map(id, self.synced)}, self.steps - self._recent_steps
         return [
             p
             for p in self.own_parameters()
             if id(p) in self.stepped and (p.requires_grad or self.stepped[id(p)] >= last_sync or id(p) not in synced)
         ]
+
+    @property
+    def _recent_steps(self) -> int:
+        """The number of steps after a gradient for which a frozen parameter may stay in the syncs."""
+        return max(self.period * self.fragments, self.steps_since_sync, RECENT_STEPS * self.communicates_every_step)
 
     def averaged_parameters(self) -> list[Tensor]:
         """Return the parameters that a sync has averaged after the last step."""
@@ -313,6 +317,11 @@ class Runtime(ABC):
     def in_lockstep(self) -> bool:
         """Whether every step keeps the parameters identical on all workers, as with DDP."""
         return self.communicates_every_step and self.parameters_identical
+
+    @property
+    def _changes_weights(self) -> bool:
+        """Whether the algorithm changes the parameters themselves, and does not merely exchange gradients."""
+        return self.base is not None or not (self.in_lockstep or self.passive)
 
     @property
     def result_due(self) -> bool:

@@ -77,10 +77,16 @@ def watched(workers, algorithm):
     return rows
 
 
+def within_each_tensors_range(mean, models):
+    cuts = np.cumsum([np.prod(shape, dtype=int) for shape in SHORT.shapes])[:-1]
+    tensors = zip(np.split(mean, cuts), np.split(models, cuts, axis=1), strict=True)
+    return np.concatenate([x.clip(own.min(), own.max()) for x, own in tensors if x.size])
+
+
 @pytest.mark.core
 @pytest.mark.parametrize("size", [1, 3, 8])
 def test_models_weights_and_consensus_follow_the_papers_listing(size):
-    """The consensus is all mass, that on its way included, and a look at it changes nothing."""
+    """The consensus is all mass, that on its way included, in the workers' range. A look at it changes nothing."""
     for name, config in cases(size).items():
         expected = reference(config, size, SHORT)
         for k, row in enumerate(zip(*simulate(size, lambda workers, c=config: watched(workers, c)), strict=True)):
@@ -88,7 +94,8 @@ def test_models_weights_and_consensus_follow_the_papers_listing(size):
             models, consensus, weights = map(np.array, zip(*row, strict=True))
             np.testing.assert_allclose(models, expected.z, rtol=0, atol=1e-10, err_msg=f"{name}, step {k}")
             np.testing.assert_allclose(weights, [expected.w] * size, rtol=0, atol=1e-12, err_msg=name)
-            np.testing.assert_allclose(consensus[0], expected.total()[0] / size, rtol=0, atol=1e-10, err_msg=name)
+            mean = within_each_tensors_range(expected.total()[0] / size, expected.z)
+            np.testing.assert_allclose(consensus[0], mean, rtol=0, atol=1e-10, err_msg=name)
             assert (consensus == consensus[0]).all(), name
         if name == "irregular, 0 late" and size > 2:
             assert np.ptp(expected.w) > 0.3  # a graph where weights are needed

@@ -120,8 +120,8 @@ FAULTS = {
     ),
     "training_continues_from_the_average_after_validation": Fault(
         "lightning_slowmo/engine/averaged_model.py",
-        "            if t not in edited:\n",
-        "            if t in edited:\n",
+        "if t not in edited and t not in frozen:",
+        "if t in edited:",
         "tests/engine/test_averaged_model.py::"
         "test_a_validation_between_syncs_is_quantized_and_does_not_change_training",
     ),
@@ -470,10 +470,22 @@ FAULTS = {
     ),
     "a_frozen_parameter_misses_its_last_average": Fault(
         "lightning_slowmo/engine/membership/agreement.py",
-        "if p in left and p in trained",
-        "if p in left and p not in trained",
+        "if (p in left and p in trained) or p in evidence.resting]",
+        "if p in left and p not in trained]",
         "tests/engine/test_trained.py::"
         "test_a_frozen_layer_leaves_the_syncs_equal_and_returns_with_its_first_gradient[case3-3]",
+    ),
+    "a_toggled_layer_counts_as_frozen_for_good": Fault(
+        "lightning_slowmo/engine/freezing.py",
+        "                self.toggled.add(p)\n",
+        "                pass\n",
+        "tests/engine/test_freezing.py::test_freezing_a_layer_between_its_steps_or_for_each_validation_changes_nothing",
+    ),
+    "a_zero_of_one_worker_is_a_zero_of_the_average": Fault(
+        "lightning_slowmo/engine/tensors/common_values.py",
+        "torch.bitwise_and",
+        "torch.bitwise_or",
+        "tests/engine/tensors/test_common_values.py::test_a_zero_of_some_workers_is_averaged_like_any_value",
     ),
     "a_streamed_sync_applies_a_diverged_workers_values": Fault(
         "lightning_slowmo/engine/membership/fixed.py",

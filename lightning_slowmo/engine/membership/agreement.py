@@ -12,22 +12,24 @@ from lightning_slowmo.runtime.base import Runtime, average
 def agree_on_parameters(replica: Replica, runtimes: Sequence[Runtime]) -> None:
     """Collective: sync the parameters that any worker trains from now on, and restart those that any has overwritten.
 
-    A parameter that is no longer synced is averaged for the last time. One that some worker has not added to its
-    optimizer yet stays local until all have.
+    A parameter that is no longer synced is averaged exactly, and so is one that has rested on any worker. One that
+    some worker has not added to its optimizer yet stays local until all have.
     """
     replica.ownership.compare_outside()
     evidence = replica.trained.gather(runtimes)
-    replica.trained.adopt(evidence)
     for runtime in runtimes:
         synced, trained = evidence.to_sync(runtime), evidence.trained_by(runtime)
-        if left := set(runtime.synced).difference(synced):
-            runtime.apply_now()
+        left = set(runtime.synced).difference(synced)
+        if left or not evidence.resting.isdisjoint(runtime.synced):
+            with replica.freezing.sparing(runtime):
+                runtime.apply_now()
             with replica.workers.overhead():
-                last = [p for p in runtime.synced if p in left and p in trained]
+                last = [p for p in runtime.synced if (p in left and p in trained) or p in evidence.resting]
                 average(replica.workers, [differing_tensors(replica.workers, last)])
         runtime.set_synced(synced)
         runtime.merge_stepped(p for p in synced if p in evidence.stepped)
         runtime.mark_overwritten(evidence.overwritten, agreed=True)
+    replica.trained.adopt(evidence)
 
 
 def mean_rates(rates: Iterable[Sequence[float]]) -> list[float]:

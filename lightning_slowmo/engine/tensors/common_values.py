@@ -1,0 +1,94 @@
+"""Keeps in the averaged model what holds on all workers: the zeros of a mask, the bounds of a clamp, equal tensors.
+
+An algorithm's average need not keep them. A compressed one rounds the difference from global parameters that the user's
+code has never masked, that of gossip includes messages in flight, and even an exact mean of three is rounded.
+"""
+
+from collections.abc import Container, Mapping, Sequence
+from functools import reduce
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+from torch.nn.functional import pad
+
+from lightning_slowmo.communication.buckets import LARGEST, local_tensor, wait_for
+from lightning_slowmo.communication.checksums import launch_numbers
+from lightning_slowmo.communication.layout import consecutive
+from lightning_slowmo.communication.workers import Workers
+from lightning_slowmo.compression.packing import pack, unpack
+
+
+class Values(NamedTuple):
+    """A parameter's memory, which holds the average, and this worker's own values, which may be offloaded."""
+
+    average: Tensor
+    own: Tensor
+
+    def lost_zeros(self) -> Tensor:
+        """Return where this worker has a zero and the average has none."""
+        return self.own.to(self.average.device).eq(0).logical_and_(self.average.ne(0))
+
+
+class Summary(NamedTuple):
+    """What one worker tells the others of its own values of a parameter."""
+
+    lowest: float
+    highest: float
+    has_lost_zeros: bool
+
+
+def keep_common_values(workers: Workers, own_values: Mapping[Tensor, Tensor], differing: Container[Tensor]) -> None:
+    """Collective: correct the average that some parameters hold. It stays identical on all workers.
+
+    1. A parameter that was equal on all workers keeps its values.
+    2. Any other is clamped to the range of the workers' values in it.
+    3. An element that was zero on all workers is zero. That takes a bit for each element, but only of the parameters in
+       which every worker has lost a zero.
+
+    Args:
+        workers: the workers that have averaged.
+        own_values: for each parameter, this worker's values from before the average.
+        differing: the parameters that were not equal on all workers.
+    """
+    averaged = []
+    for p, own in own_values.items():
+        values = Values(local_tensor(p), local_tensor(own))
+        if p in differing:
+            averaged.append(values)
+        else:
+            values.average.copy_(values.own)  # 1
+    by_worker = workers.gather_from_peers(_summaries(averaged))
+    masked = []
+    for values, *summaries in zip(averaged, *by_worker, strict=True):
+        values.average.clamp_(min(s.lowest for s in summaries), max(s.highest for s in summaries))  # 2
+        if all(s.has_lost_zeros for s in summaries):
+            masked.append(values)
+    for run in consecutive([values.own.numel() for values in masked], LARGEST):
+        _restore_zeros(workers, masked[run.start : run.stop])  # 3
+
+
+def _summaries(parameters: Sequence[Values]) -> list[Summary]:
+    """Return the summary of each parameter, and wait for a GPU only once."""
+    ranges = [values.own.aminmax() for values in parameters]
+    lowest = launch_numbers([each.min for each in ranges])
+    highest = launch_numbers([each.max for each in ranges])
+    has_lost_zeros = launch_numbers([values.lost_zeros().any() for values in parameters])
+    return [Summary(*fields) for fields in zip(lowest(), highest(), has_lost_zeros(), strict=True)]
+
+
+def _restore_zeros(workers: Workers, parameters: Sequence[Values]) -> None:
+    """Collective: set the elements to zero that all workers have lost."""
+    device = parameters[0].average.device
+    lost = torch.cat([values.lost_zeros().flatten().to(device) for values in parameters])
+    pieces = _on_all_workers(workers, lost).split([values.own.numel() for values in parameters])
+    for values, piece in zip(parameters, pieces, strict=True):
+        values.average.masked_fill_(piece.view_as(values.average).to(values.average.device), 0)
+
+
+def _on_all_workers(workers: Workers, flags: Tensor) -> Tensor:
+    """Collective: return the logical and of the workers' vectors, by a reduce-scatter and an all-gather of bits."""
+    chunks = pad(flags.view(torch.uint8), (0, -len(flags) % workers.size)).view(workers.size, -1)
+    own_chunk = reduce(torch.bitwise_and, wait_for(workers.all_to_all(pack(chunks, 1))))
+    common = unpack(wait_for(workers.all_gather(own_chunk)), chunks.shape[1], 1)
+    return common.flatten()[: len(flags)].bool()
