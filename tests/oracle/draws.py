@@ -33,6 +33,8 @@ BUFFER_UPDATES = (
     "from the weights, after the step",
 )
 
+MASK = torch.ones(WIDTH, WIDTH).tril()
+
 IGNORED_PARAMETERS = ("sides.0.weight", "sides.1.bias")
 
 CONFLICTS = (
@@ -113,7 +115,15 @@ def draw(seed: int) -> Draw:
         }
     if chosen.keys() >= {"stream", "uneven"} and chosen.keys() & {"buffer", "second buffer", "batch norm"}:
         chosen["uneven"] = 1  # see INTENDED_DIFFERENCES
-    return chosen
+    constraints = {
+        "mask": edit("on_train_batch_end", "on_train_epoch_end"),
+        "bounds": edit("on_train_batch_end", "on_train_epoch_end"),
+        "freezing": edit("on_train_batch_start", "on_train_batch_end", "on_train_epoch_end"),
+        "vanishing rate": rng.choice((1e-40, 1e-310)),
+    }
+    if chosen.keys() & {"schedule", "own optimizer", "second optimizer", "new optimizers"}:
+        del constraints["vanishing rate"]
+    return chosen | {name: value for name, value in constraints.items() if rng.random() < 0.3}
 
 
 def moving_average(average: Tensor, current: Tensor, _: Any) -> Tensor:
@@ -161,6 +171,8 @@ class Model(L.LightningModule):
         self.codes = (
             nn.Parameter(torch.ones(WIDTH), features["codebook"] != "frozen") if "codebook" in features else None
         )
+        self.pruned = nn.Linear(WIDTH, WIDTH) if features.keys() & {"mask", "bounds"} else nn.Identity()
+        self.early = nn.Linear(WIDTH, WIDTH) if "freezing" in features else nn.Identity()
         self.double()
         if "moving average" in features:  # it requires gradients, and so is in the optimizer, but never gets one
             self.average = AveragedModel(self.body, avg_fn=moving_average)
@@ -169,6 +181,7 @@ class Model(L.LightningModule):
             self.routing_bias = nn.Parameter(torch.zeros(WIDTH, dtype=torch.float64))
         self.expected: dict[str, Tensor] = {}  # this worker's own copies of the bystanders, which nothing syncs
         self.read: list[dict[str, Tensor]] = []  # the buffers, as hooks have seen them after each step
+        self.seen: dict[str, Tensor] = {}  # the layer "early" as it was when this worker froze it
         self.traces: set[Any] = set()
         self.problems: set[str] = set()
         if "torchscript" in features:
@@ -237,9 +250,12 @@ class Model(L.LightningModule):
         optimizer = self.new_optimizer(0.1)
         if self.features.get("second optimizer") == "returned":
             return [optimizer, self.new_optimizer(0.05)]
-        if "schedule" not in self.features:
+        if factor := self.features.get("vanishing rate"):
+            scheduler = torch.optim.lr_scheduler.MultiStepLR(optimizer, [self.steps + 1], factor)
+        elif "schedule" in self.features:
+            scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.2, self.trainer.estimated_stepping_batches)
+        else:
             return optimizer
-        scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.2, self.trainer.estimated_stepping_batches)
         return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
 
     def loss(self, batch: Tensor) -> Tensor:
@@ -250,6 +266,7 @@ class Model(L.LightningModule):
         if "routing bias" in self.features:
             x = x + self.routing_bias.detach()
         x = self.extra(self.body(self.norm(self.stem(x)).tanh()))
+        x = self.pruned(self.early(x))
         if self.features.get("unused") == "on rank 1" and self.rank == 0:
             x = x + self.spare(x)
         if self.adapters:  # as PEFT's set_adapter(), which freezes the other adapters
@@ -300,6 +317,12 @@ class Model(L.LightningModule):
     def on_train_epoch_start(self) -> None:
         if "new optimizers" in self.features:
             self.trainer.optimizers = [self.new_optimizer(0.1 / (1 + self.current_epoch))]
+        if self.current_epoch and self.seen:  # after a resume
+            self.early.requires_grad_(False)
+
+    def on_validation_start(self) -> None:
+        if self.idle_from is None and not self.trainer.sanity_checking:
+            self.problems.update(f"in a validation, {text}" for text in self.broken_constraints("on_train_batch_end"))
 
     def validation_step(self, batch: Tensor, _: int) -> None:
         self.loss(batch)
@@ -351,6 +374,12 @@ class Model(L.LightningModule):
             self.stem.weight.data.clamp_(-0.4, 0.4)
         if features.get("normalize") == place and recurs:
             self.body.weight.data = nn.functional.normalize(self.body.weight.data, dim=1)
+        if features.get("mask") == place and recurs:
+            self.pruned.weight.data.mul_(MASK)
+        if features.get("bounds") == place and recurs:
+            self.pruned.weight.data.clamp_(0, 0.3)
+        if features.get("freezing") == place and not self.seen:
+            self.freeze_between_epochs(place[0])
         if features.get("moving average") == place and recurs:
             self.own_copy("average.module.weight").lerp_(self.body.weight.detach(), 0.2)
             self.average.update_parameters(self.body)
@@ -366,6 +395,22 @@ class Model(L.LightningModule):
         if features.get("swap") == place and not ends_epoch:
             self.real = self.body.weight.detach().clone()
             self.body.weight.data.copy_(0.3 * self.real.sign())
+
+    def freeze_between_epochs(self, hook: str) -> None:
+        """Freeze the layer "early" if this hook is next to the end of the first epoch."""
+        if self.current_epoch if hook == "on_train_batch_start" else self.index + 1 == self.batches:
+            self.early.requires_grad_(False)
+            self.seen |= {name: p.clone() for name, p in self.early.named_parameters("early")}
+
+    def broken_constraints(self, *hooks: str) -> list[str]:
+        """Return what is wrong with the weights that are masked or bounded in some hooks."""
+        applied = {name for name in ("mask", "bounds") if name in self.features and self.features[name][0] in hooks}
+        problems = []
+        if "mask" in applied and self.pruned.weight[MASK == 0].any():
+            problems.append("pruned weights are not zero")
+        if "bounds" in applied and not torch.equal(self.pruned.weight, self.pruned.weight.clamp(0, 0.3)):
+            problems.append("clamped weights are out of their bounds")
+        return problems
 
     def own_copy(self, name: str) -> Tensor:
         if name not in self.expected:

@@ -3,7 +3,8 @@
 With SGD, ``LocalSGD(sync_every=1)`` is mathematically DDP, so any model must end with the same parameters and buffers.
 ``slowmo`` and ``lean`` train the same models and then idle, with zero gradients: their workers must converge, and
 reinitialized weights must stay in place. Bystanders, which no gradient reaches, must end as rank 0's own code has made
-them, and a stream must start as often as under DDP. ``make oracle`` runs hundreds of draws::
+them, and a stream must start as often as under DDP. Without idling, masks and bounds must hold wherever the model
+leaves the loop, and a frozen layer must stay where it was frozen. ``make oracle`` runs hundreds of draws::
 
     python -m tests.oracle.test_against_ddp --seed 0 --count 2000
 """
@@ -31,7 +32,7 @@ from lightning_slowmo import LocalSGD, SlowMoStrategy
 from lightning_slowmo.communication.equal_tensors import DivergenceWarning
 from tests.harness import LIMIT, run_trainers
 from tests.on_workers import timeout
-from tests.oracle.draws import Draw, Edits, KeepsCopy, Model, Recorder, draw
+from tests.oracle.draws import HOOKS, Draw, Edits, KeepsCopy, Model, Recorder, draw
 from tests.strategies.models import traces, trainer
 
 INTENDED_DIFFERENCES = {
@@ -63,7 +64,7 @@ QUICK = 8
 
 def fit(features: Draw, strategy: Any, folder: str, steps: int, idle_from: int | None = None) -> Model:
     """Train for two epochs; with the feature "resume", the second one in a new model and Trainer."""
-    checkpoint, expected = None, {}
+    checkpoint, expected, seen = None, {}, {}
     for epochs in (1, 2) if "resume" in features else (2,):
         chosen = strategy(**({"broadcast_buffers": False} if "local buffers" in features else {}))
         model = Model(features, dist.get_rank(), steps, not isinstance(chosen, SlowMoStrategy), idle_from)
@@ -72,7 +73,7 @@ def fit(features: Draw, strategy: Any, folder: str, steps: int, idle_from: int |
             settings |= {"logger": Recorder(), "log_every_n_steps": features["logger"]}
         callbacks = [Edits(), *[KeepsCopy()] * ("kept copy" in features)]
         fitting = trainer(2, chosen, max_epochs=epochs, callbacks=callbacks, **settings)
-        model.expected = expected
+        model.expected, model.seen = expected, seen
         fitting.fit(model, ckpt_path=checkpoint)
         if epochs == 1:
             fitting.save_checkpoint(checkpoint := f"{folder}/model.ckpt")
@@ -156,12 +157,30 @@ def check_convergence(features: Draw, folder: str, preset: str) -> list[str]:
     return [*problems, *model.problems, *check_logs(features, model)]
 
 
+def check_constraints(features: Draw, folder: str, preset: str) -> list[str]:
+    """Train to the end, so that the workers and their global parameters differ whenever the model is averaged."""
+    if not features.keys() & {"mask", "bounds", "freezing"}:
+        return []
+    model = fit(features, partial(SlowMoStrategy, preset, sync_every=3, timeout=timeout()), folder, steps=7)
+    problems = [f"at the end, {text}" for text in model.broken_constraints(*HOOKS)]
+    hook, _ = features.get("freezing", (None, None))
+    if not (hook == "on_train_batch_end" and "resume" in features):  # lean's first fit then ends with a rounded mean
+        first, second = gathered(model.seen)
+        means = {name: (first[name] + second[name]) / 2 for name in first}
+        problems += [f"{name} has moved since it was frozen" for name in differing(means, model.tensors(), 1e-12)]
+    return [*problems, *model.problems]
+
+
+def check_preset(features: Draw, folder: str, preset: str) -> list[str]:
+    return [*check_convergence(features, folder, preset), *check_constraints(features, folder, preset)]
+
+
 def problems_of(features: Draw, folder: str, preset: str | None) -> list[str]:
     """Collective: run one check, and return what is wrong on any rank, including this package's warnings."""
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         try:
-            found = check_convergence(features, folder, preset) if preset else compare_with_ddp(features, folder)
+            found = check_preset(features, folder, preset) if preset else compare_with_ddp(features, folder)
         except (RuntimeError, ValueError) as error:
             found = [f"{type(error).__name__}: {error}"]
     caught = [w for w in caught if w.category is not FutureWarning]  # torch's, which name the caller
