@@ -23,7 +23,7 @@ from lightning_slowmo.engine.migrations.shards import joined_states
 from lightning_slowmo.runtime.base import Runtime
 from tests.compat import runs
 from tests.compat.archives import VERSIONS, archive
-from tests.compat.earlier_rules import lean_as_in
+from tests.compat.earlier_rules import rules_of
 from tests.elastic.servers import rendezvous
 from tests.harness import run_trainers
 
@@ -91,7 +91,7 @@ def resume(folder, version, case, **options):
     """Resume a checkpoint, which must not fall back to the averaged model, and return the results of the fit."""
     if "quantized" in case and Version(version) < Version("0.18"):
         options["bits"] = 4  # these versions store no precision, and a new run gives the table 8 bits
-    with warnings.catch_warnings(record=True) as caught, with_the_rate_of(version), lean_as_in(version):
+    with warnings.catch_warnings(record=True) as caught, with_the_rate_of(version), rules_of(version):
         warnings.simplefilter("always")
         resumed = runs.fit(case, resume=f"{folder}/{case}.ckpt", **options)
     assert not [str(w.message) for w in caught if re.search(FALLBACK, str(w.message))]

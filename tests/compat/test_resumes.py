@@ -14,7 +14,7 @@ import torch
 from lightning_slowmo import __version__
 from tests.compat import resumes
 from tests.compat.archives import HERE
-from tests.compat.earlier_rules import lean_as_in
+from tests.compat.earlier_rules import rules_of
 from tests.compat.resumes import LOOPS, SAVED_AT, STEPS, STRATEGIES
 from tests.harness import run_trainers
 from tests.pairwise import pairwise
@@ -47,7 +47,7 @@ def resume_all(rank, top, processes, cases):
     found = {}
     for case in cases:
         loop, version, saver, savers, name, _ = case
-        with warnings.catch_warnings(record=True) as caught, lean_as_in(__version__ if version == "today" else version):
+        with warnings.catch_warnings(record=True) as caught, rules_of(__version__ if version == "today" else version):
             warnings.simplefilter("always")
             try:
                 found[case] = resumes.fit(
