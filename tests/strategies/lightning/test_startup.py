@@ -205,14 +205,13 @@ def test_conflicts_in_the_roll_call_are_named():
     assert "Rank 2 on b does not exist" in find_conflict([second._replace(rank=2)])
 
 
-def test_a_checkpoint_that_one_node_lacks_stops_all_nodes(tmp_path):
+def test_a_checkpoint_that_the_first_node_lacks_stops_all_nodes(tmp_path):
     alone = trainer(1, "auto", max_steps=1)
     alone.fit(Model(), batches())
     alone.save_checkpoint(tmp_path / "model.ckpt")
     (tmp_path / "empty").mkdir()
-    first, second = start(tmp_path, {"resume": "model.ckpt"}, {"resume": "model.ckpt", "disk": "empty"})
-    assert f"raised SyncError: Rank 1 on {socket.gethostname()} failed with FileNotFoundError" in first
-    assert "raised FileNotFoundError" in second
+    for output in start(tmp_path, {"resume": "model.ckpt", "disk": "empty"}, {"resume": "model.ckpt"}):
+        assert "raised FileNotFoundError: Rank 0 cannot read the checkpoint model.ckpt" in output
 
 
 HOOKS = ["setup", "configure_model", "configure_optimizers", "on_fit_start", "on_train_start", "training_step"]
