@@ -150,6 +150,8 @@ def without_values(function: Any, args: Any, kwargs: dict[str, Any], on_gpu: boo
             return kwargs.get("out", args[0]) if function._schema.returns else None
         if function.overloadpacket is aten._local_scalar_dense:
             return 0
+        if function.overloadpacket is aten.equal:
+            return True
     large = not tensors and isinstance(args[0], list) and torch.Size(args[0]).numel() > 4  # optimizer probes are tiny
     if on_gpu and function.overloadpacket in (aten._to_copy, aten.empty_like):
         large = args[0].is_floating_point() and args[0].numel() > 4
