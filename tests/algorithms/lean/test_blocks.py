@@ -235,9 +235,15 @@ def test_cutting_a_large_tensor_into_buckets_changes_no_bit(dtype):
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-def test_no_bucket_on_a_gpu_has_more_than_an_eighth_of_gpt2(dtype):
+def test_on_a_gpu_a_third_of_gpt2_is_one_bucket_and_the_whole_at_least_eight(dtype):
     model = [nn.Parameter(torch.empty(shape, dtype=dtype, device="meta")) for shape in MODELS["gpt2"]]
-    runtime = Lean().bind(ADAM(model), Workers())
-    runtime.bucket_numel *= ON_GPU
-    sizes = [sum(bucket.sizes) for fragment in runtime.layout(model, 3) for bucket in runtime._buckets(fragment)]
-    assert 8 * max(sizes) <= sum(sizes) == sum(p.numel() for p in model)
+
+    def bucket_sizes(sync_every):
+        runtime = Lean(sync_every).bind(ADAM(model), Workers())
+        runtime.bucket_numel *= ON_GPU
+        fragments = runtime.layout(model, runtime.fragments)
+        return [sum(bucket.sizes) for fragment in fragments for bucket in runtime._buckets(fragment)]
+
+    in_thirds, at_once = bucket_sizes(6), bucket_sizes(2)
+    assert len(in_thirds) == 3
+    assert 8 * max(at_once) <= sum(at_once) == sum(in_thirds) == sum(p.numel() for p in model)
