@@ -48,6 +48,8 @@ class NodeSplit:
         wait = self._launch(self.between_nodes.mean, x.view(-1))
         return lambda: x.copy_(wait().view_as(x))
 
+    _average_bucket = Workers._average_bucket  # with this class's mean: that of between_nodes would send it all
+
     def broadcast(self, x: Tensor, source: int = 0) -> Callable[[], Tensor]:
         """See :class:`Workers`."""
         wait = self._launch(partial(self.between_nodes.broadcast, source=source), x.view(-1))

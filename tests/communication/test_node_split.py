@@ -11,7 +11,18 @@ from tests.algorithms.training import CHANGING
 from tests.harness import run
 from tests.on_workers import simulate, timeout
 
-NAMES = ["lean", "slowmo", "osgp", "qprsgd", "sparse_loco", "sparq_sgd", "apmsqueeze", "sketched_sgd", "sensed_sgd"]
+NAMES = [
+    "lean",
+    "slowmo",
+    "local_sgd",
+    "osgp",
+    "qprsgd",
+    "sparse_loco",
+    "sparq_sgd",
+    "apmsqueeze",
+    "sketched_sgd",
+    "sensed_sgd",
+]
 
 
 def train(workers, name):
@@ -47,9 +58,10 @@ def test_a_node_gets_the_bits_of_a_single_process(nodes, name):
 
 
 @pytest.mark.processes
-def test_each_process_sends_its_part_and_reports_the_bytes_of_the_node(nodes):
+@pytest.mark.parametrize("name", ["slowmo", "local_sgd"])
+def test_each_process_sends_its_part_and_reports_the_bytes_of_the_node(nodes, name):
     syncs, parts = 3, 7  # the model has 20 elements, padded to thirds
     for _, results in nodes:
-        *_, payload, handed = results["slowmo"]
+        *_, payload, handed = results[name]
         assert handed == syncs * parts
         assert payload == 3 * handed * 8
