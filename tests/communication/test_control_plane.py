@@ -146,7 +146,8 @@ def test_syncs_validations_and_checkpoints_take_one_round_trip_per_message(per_w
     for steps in ranks:
         assert not steps[8]
         assert 0 < len(steps[9]) <= 6  # a sync: two control messages, and two phases each for the table and the rest
-        assert 0 < len(steps[6]) <= 29  # the validation, and two checkpoints that each agree before and after a write
+        # The validation with the ranges of its average, and two checkpoints that each agree before and after a write.
+        assert 0 < len(steps[6]) <= 30
 
 
 def round_trips_of_fabric(rank):

@@ -12,6 +12,7 @@ import pytest
 import torch
 
 from lightning_slowmo import __version__
+from lightning_slowmo.quantized.tables import DENSE_PASSES
 from tests.compat import resumes
 from tests.compat.archives import HERE
 from tests.compat.earlier_rules import rules_of
@@ -112,7 +113,8 @@ def test_training_continues_from_the_saved_weights_and_optimizer(table, case):
         assert first["losses"][0] == pytest.approx(first_loss(folder), rel=1e-6)
     if name == "quantized":
         new = json.loads((top / "today" / f"{loop} quantized {processes}" / "went.json").read_text())
-        assert first["bytes"] * STEPS == new["bytes"] * (STEPS - SAVED_AT)
+        masks = 16 * DENSE_PASSES  # with which each run finds that the table is dense
+        assert (first["bytes"] - masks) * STEPS == (new["bytes"] - masks) * (STEPS - SAVED_AT)
     loses_state = [text for text in first["warnings"] if re.search("resuming from (its weights|the averaged)", text)]
     if name in ("slowmo", "lean"):
         assert len(loses_state) == (not is_same)
