@@ -61,7 +61,7 @@ def locating(
 
     Args:
         path: the path that this process was given; None if it has found no checkpoint.
-        io: Lightning's checkpoint I/O plugin.
+        io: Lightning's checkpoint I/O plugin; None if the strategy reads from the disk without one.
         gather: gathers an object from each process.
         timeout: how long to wait for each part of a file.
         means_own: given rank 0's path, returns whether this process means a file of its own instead.
@@ -77,7 +77,7 @@ def locating(
         _warn_of_ignored(offers)
         yield Located(None)
         return
-    if first.version is None and isinstance(inner_plugin(io), StreamingCheckpointIO):
+    if first.version is None and isinstance(inner_plugin(io), StreamingCheckpointIO | None):
         _require_on_first(offers)
     if all(offer == first for offer in offers):
         yield Located(path)

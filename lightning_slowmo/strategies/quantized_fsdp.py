@@ -298,7 +298,7 @@ class QuantizedModelParallelFabricStrategy(
         self, path: Any, state: Any = None, strict: bool = True, weights_only: bool | None = None
     ) -> dict[str, Any]:
         """Load as ModelParallelStrategy does, with ``weights_only`` for all parts of a folder."""
-        with located_by(self, path) as located:
+        with located_by(self, path, io=None) as located:
             path = finish_save(_mounted(located.received or located.path))
             with reading_folders(weights_only), sending_only_differences(), keeping_own_path(self):
                 return super().load_checkpoint(path, state, strict, weights_only_by_default(weights_only))

@@ -24,13 +24,13 @@ from lightning_slowmo.strategies.lightning.small_messages import SmallMessages
 
 
 def located_by(
-    strategy: Any, path: Any, means_own: Callable[[str], bool] | None = None
+    strategy: Any, path: Any, io: Any, means_own: Callable[[str], bool] | None = None
 ) -> AbstractContextManager[Located]:
     """Collective: return the context of :func:`~lightning_slowmo.checkpoints.locating.locating` for a strategy."""
     has_processes = hasattr(strategy, "cluster_environment") and dist.is_initialized()  # simulated workers have none
     if not (has_processes and 1 < strategy.world_size == dist.get_world_size()):
         return nullcontext(Located(path))
-    return locating(path, strategy.checkpoint_io, partial(_gather, strategy), strategy._timeout or TIMEOUT, means_own)
+    return locating(path, io, partial(_gather, strategy), strategy._timeout or TIMEOUT, means_own)
 
 
 def located_by_fabric(strategy: Any, path: Any, state: Any) -> AbstractContextManager[Located]:
@@ -48,7 +48,7 @@ def located_by_fabric(strategy: Any, path: Any, state: Any) -> AbstractContextMa
             return str(path) != of_first or not restores
         return os.path.basename(path) != os.path.basename(of_first)
 
-    return located_by(strategy, path, means_own)
+    return located_by(strategy, path, strategy.checkpoint_io, means_own)
 
 
 def _gather(strategy: Any, value: Any) -> list[Any]:
@@ -77,7 +77,7 @@ class LoadsFromFirstHost(typed_bases.Strategy):
 
     def _resume_start(self, connector: Any, checkpoint_path: Any = None, weights_only: bool | None = None) -> None:
         """Collective: read rank 0's checkpoint, if it has one."""
-        with located_by(self, checkpoint_path) as self._located:
+        with located_by(self, checkpoint_path, self.checkpoint_io) as self._located:
             try:
                 type(connector).resume_start(connector, self._located.path, weights_only=weights_only)
             finally:
