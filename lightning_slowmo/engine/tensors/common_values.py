@@ -6,6 +6,7 @@ code has never masked, that of gossip includes messages in flight, and even an e
 
 from collections.abc import Container, Mapping, Sequence
 from functools import reduce
+from math import inf
 from typing import NamedTuple
 
 import torch
@@ -15,6 +16,7 @@ from torch.nn.functional import pad
 from lightning_slowmo.communication.buckets import LARGEST, local_tensor, wait_for
 from lightning_slowmo.communication.checksums import launch_numbers
 from lightning_slowmo.communication.layout import consecutive
+from lightning_slowmo.communication.sharding import is_sharded
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.compression.packing import pack, unpack
 
@@ -42,7 +44,7 @@ def keep_common_values(workers: Workers, own_values: Mapping[Tensor, Tensor], di
     """Collective: correct the average that some parameters hold. It stays identical on all workers.
 
     1. A parameter that was equal on all workers keeps its values.
-    2. Any other is clamped to the range of the workers' values in it.
+    2. Any other is clamped to the range of the workers' values in it, over all its shards.
     3. An element that was zero on all workers is zero. That takes a bit for each element, but only of the parameters in
        which every worker has lost a zero.
 
@@ -51,18 +53,19 @@ def keep_common_values(workers: Workers, own_values: Mapping[Tensor, Tensor], di
         own_values: for each parameter, this worker's values from before the average.
         differing: the parameters that were not equal on all workers.
     """
-    averaged = []
-    for p, own in own_values.items():
-        values = Values(local_tensor(p), local_tensor(own))
-        if p in differing:
-            averaged.append(values)
-        else:
-            values.average.copy_(values.own)  # 1
-    by_worker = workers.gather_from_peers(_summaries(averaged))
+    parameters = {p: Values(local_tensor(p), local_tensor(own)) for p, own in own_values.items()}
+    summaries = _summaries([*parameters.values()])
+    of_peers = workers.gather_from_peers(summaries)
+    of_all_shards = workers.gather_objects(summaries) if is_sharded(parameters) else of_peers
     masked = []
-    for values, *summaries in zip(averaged, *by_worker, strict=True):
-        values.average.clamp_(min(s.lowest for s in summaries), max(s.highest for s in summaries))  # 2
-        if all(s.has_lost_zeros for s in summaries):
+    for index, (p, values) in enumerate(parameters.items()):
+        if p not in differing:
+            values.average.copy_(values.own)  # 1
+            continue
+        lowest = min(row[index].lowest for row in of_all_shards)
+        highest = max(row[index].highest for row in of_all_shards)
+        values.average.clamp_(lowest, highest)  # 2
+        if all(row[index].has_lost_zeros for row in of_peers):
             masked.append(values)
     for run in consecutive([values.own.numel() for values in masked], LARGEST):
         _restore_zeros(workers, masked[run.start : run.stop])  # 3
@@ -70,11 +73,13 @@ def keep_common_values(workers: Workers, own_values: Mapping[Tensor, Tensor], di
 
 def _summaries(parameters: Sequence[Values]) -> list[Summary]:
     """Return the summary of each parameter, and wait for a GPU only once."""
-    ranges = [values.own.aminmax() for values in parameters]
+    filled = [values for values in parameters if values.own.numel()]  # a shard may be empty
+    ranges = [values.own.aminmax() for values in filled]
     lowest = launch_numbers([each.min for each in ranges])
     highest = launch_numbers([each.max for each in ranges])
-    has_lost_zeros = launch_numbers([values.lost_zeros().any() for values in parameters])
-    return [Summary(*fields) for fields in zip(lowest(), highest(), has_lost_zeros(), strict=True)]
+    has_lost_zeros = launch_numbers([values.lost_zeros().any() for values in filled])
+    found = map(Summary, lowest(), highest(), has_lost_zeros(), strict=True)
+    return [next(found) if values.own.numel() else Summary(inf, -inf, False) for values in parameters]
 
 
 def _restore_zeros(workers: Workers, parameters: Sequence[Values]) -> None:
