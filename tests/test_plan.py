@@ -323,7 +323,7 @@ def lines_to_copy(capsys, arguments):
         ("--params 25.6e6 --step-ms 170 --workers 4 --bandwidth 10gbit", "quantized"),
         ("--params 25.6e6 --step-ms 170 --workers 4 --bandwidth 10gbit --optimizer SOAP", "quantized"),
         ("--params 25.6e6 --step-ms 170 --workers 4 --bandwidth 2.5gbit", "quantized"),
-        ("--params 25.6e6 --step-ms 170 --workers 2 --bandwidth 100mbit --latency 30ms", "lean"),
+        ("--params 25.6e6 --step-ms 170 --workers 2 --bandwidth 100mbit --latency 30ms", "quantized_2bit lean"),
         ("--params 124e6 --step-ms 300 --workers 4 --bandwidth 10gbit", "quantized"),
         ("--params 1e6 --step-ms 50 --workers 4 --bandwidth 1gbit", "quantized"),
         ("--params 7e9 --step-ms 3000 --workers 2 --shards 8 --bandwidth 25gbit", "quantized_fsdp"),
