@@ -24,8 +24,9 @@ def compiling_for(target: str) -> Iterator[set[Any]]:
     """Let each launch do all but call the driver, and yield the set that collects the compiled variants."""
     variants = set()
 
-    def launch(function: Any, grid: tuple[int, int], *arguments: Any) -> None:
+    def launch(function: Any, grid: tuple[int, int], *arguments: Any) -> Any:
         variants.add(function.run(*arguments, grid=grid, warmup=True, **triton_piece.OPTIONS))
+        return {(*grid, 1): lambda *_: None}  # a compiled variant's launcher is the call of the driver
 
     driver = SimpleNamespace(
         get_current_device=lambda: target, get_current_stream=lambda _: 0, get_current_target=lambda: TARGETS[target]
