@@ -22,7 +22,7 @@ def test_ddp_needs_as_many_copies_of_a_shrunk_model_as_of_the_whole_one():
 def test_slowmo_plan_has_the_measured_peaks(preset):
     found = measure(Setting("gpu", "float32", 2, preset))
     assert found["all"] == pytest.approx(PEAK[preset], abs=0.1)
-    assert found["steps"] < 9  # only these have activations on top, and lean's first ones the whole model in flight
+    assert found["steps"] < 9.4  # only these have activations on top, and lean's a third of the model in one bucket
 
 
 @pytest.mark.slow
