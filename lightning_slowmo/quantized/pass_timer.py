@@ -6,15 +6,16 @@ some passes later. The durations of several passes are one small job of the tran
 
 import socket
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 import torch.distributed as dist
 from torch import Tensor
+from torch.futures import Future
 
 from lightning_slowmo.communication.buckets import fetched
 from lightning_slowmo.communication.wait_clock import Moment
@@ -45,6 +46,14 @@ class Pass:
     sent: int = 0
 
 
+class Exchange(NamedTuple):
+    """This process's intervals, a function that returns all rows if it has peers, and the future of their exchange."""
+
+    intervals: Sequence[Interval]
+    arrived: list[Callable[[], Tensor]]
+    done: Future[Tensor]
+
+
 class PassTimer:
     """Measures the passes of one transport."""
 
@@ -53,7 +62,7 @@ class PassTimer:
         self._passes: deque[Pass] = deque()
         self._previous_end: Any = None
         self._sent = self._measured = 0
-        self._exchanges: deque[tuple[list[Interval], list[Callable[[], Tensor]]]] = deque()
+        self._exchanges: deque[Exchange] = deque()
 
     def begin_pass(self) -> None:
         """Collective: close the previous pass, and exchange the oldest ones if that is due."""
@@ -68,8 +77,9 @@ class PassTimer:
             row = np.array([(np.nan, np.nan, dist.get_rank(), socket.gethostname().encode())], ROW)
             row["computing"][0, :count], row["in_flight"][0, :count] = [each.computing for each in own], in_flight
             message, self._measured = torch.from_numpy(row.view(np.uint8)), self._measured + count
-            self._exchanges.append(([*own], arrived := list[Callable[[], Tensor]]()))
-            transport.launch([partial(self._gather, message, arrived)], message)
+            arrived: list[Callable[[], Tensor]] = []
+            done = transport.launch([partial(self._gather, message, arrived)], message)
+            self._exchanges.append(Exchange(own, arrived, done))
         self._passes.append(Pass())
 
     def before_launch(self, elements: int, may_be_last: bool) -> None:
@@ -108,8 +118,10 @@ class PassTimer:
     def read(self, keep: int = 0) -> None:
         """Pass on the results of all exchanges but the ``keep`` newest. The passes behind them have ended."""
         while len(self._exchanges) > keep:
-            intervals, arrived = self._exchanges.popleft()
-            for result in arrived[:]:
+            intervals, arrived, done = self._exchanges.popleft()
+            if not self._transport.lags:  # its thread may have been overtaken by those of the pass
+                done.wait()
+            for result in arrived:
                 rows = result().numpy().reshape(-1).view(ROW)
                 rows = rows[rows["host"] != b""]
                 self._split.places = [(row["rank"], row["host"].decode(errors="replace")) for row in rows]
