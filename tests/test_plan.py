@@ -160,7 +160,7 @@ def test_the_plan_mentions_memory_only_if_it_is_large(capsys):
     main([*COMMAND, "--params", "7B", "--algorithm", "DiLoCo(24, overlap=1)"])
     printed = capsys.readouterr().out
     assert "lean keeps 79 GB" in printed
-    assert [line.split()[-1] for line in printed.splitlines()[1:6]] == ["140", "146", "146", "213", "269"]  # the peaks
+    assert [line.split()[-1] for line in printed.splitlines()[1:6]] == ["140", "157", "157", "213", "280"]  # the peaks
     assert "DiLoCo(24, overlap=1)" in printed
 
 

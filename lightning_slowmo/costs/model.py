@@ -131,7 +131,7 @@ _PAYLOAD_OF_8_BITS = 66 / 64
 RESIDUALS = 0.75
 """The most memory that error feedback adds to ``quantized``, in float32 copies of the parameters."""
 
-PEAK = {"ddp": 5.0, "quantized": 5.5, "slowmo": 7.6, "lean": 10.0}
+PEAK = {"ddp": 5.0, "quantized": 5.6, "slowmo": 7.6, "lean": 10.0}
 """A GPU's peak over a whole run in copies of the parameters, from ``benchmarks.memory``: float32, Adam, two workers."""
 
 HIDDEN = {
