@@ -113,7 +113,7 @@ def test_training_continues_from_the_saved_weights_and_optimizer(table, case):
         assert first["losses"][0] == pytest.approx(first_loss(folder), rel=1e-6)
     if name == "quantized":
         new = json.loads((top / "today" / f"{loop} quantized {processes}" / "went.json").read_text())
-        masks = 16 * DENSE_PASSES  # with which each run finds that the table is dense
+        masks = 16 * DENSE_PASSES * (processes - 1)  # with which each run finds that the table is dense
         assert (first["bytes"] - masks) * STEPS == (new["bytes"] - masks) * (STEPS - SAVED_AT)
     loses_state = [text for text in first["warnings"] if re.search("resuming from (its weights|the averaged)", text)]
     if name in ("slowmo", "lean"):
