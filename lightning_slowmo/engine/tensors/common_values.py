@@ -53,14 +53,20 @@ def keep_common_values(workers: Workers, own_values: Mapping[Tensor, Tensor], di
         own_values: for each parameter, this worker's values from before the average.
         differing: the parameters that were not equal on all workers.
     """
-    parameters = {p: Values(local_tensor(p), local_tensor(own)) for p, own in own_values.items()}
+    has_shards = is_sharded(own_values)
+    parameters = {}
+    for p, own in own_values.items():
+        values = Values(local_tensor(p), local_tensor(own))
+        if p not in differing:
+            values.average.copy_(values.own)  # 1
+        if p in differing or has_shards:  # a parameter may be equal in one shard, and differ in another
+            parameters[p] = values
     summaries = _summaries([*parameters.values()])
     of_peers = workers.gather_from_peers(summaries)
-    of_all_shards = workers.gather_objects(summaries) if is_sharded(parameters) else of_peers
+    of_all_shards = workers.gather_objects(summaries) if has_shards else of_peers
     masked = []
     for index, (p, values) in enumerate(parameters.items()):
         if p not in differing:
-            values.average.copy_(values.own)  # 1
             continue
         lowest = min(row[index].lowest for row in of_all_shards)
         highest = max(row[index].highest for row in of_all_shards)
