@@ -38,7 +38,7 @@ MOVED_RESULTS = {
     "links": "speed/#distant-nodes",
     "mnist": "papers/#mnist",
     "quantized": "speed/#against-the-float16-hook",
-    "race": "speed/#the-race",
+    "race": "speed/",
     "shards": "accuracy/#shards",
     "slowmo": "papers/#slowmo",
     "speed_claims": "papers/#claims-about-speed",
@@ -46,7 +46,7 @@ MOVED_RESULTS = {
     "step_time": "speed/#step-time",
     "stragglers": "speed/#stragglers",
     "ten_tasks": "accuracy/#the-ten-tasks",
-    "trade_off": "speed/#the-race",
+    "trade_off": "speed/",
 }
 """The sections that have replaced pages of ``recipes/results``."""
 

@@ -12,16 +12,6 @@ concurrency: {group: "${{ github.workflow }}-${{ github.event_name }}-${{ github
 env: {OMP_NUM_THREADS: "1", UV_TORCH_BACKEND: cpu}
 
 jobs:
-  oldest:
-    name: Oldest versions that pyproject.toml allows
-    runs-on: ubuntu-latest
-    timeout-minutes: 120
-    steps:
-      - uses: actions/checkout@v4
-      - uses: actions/setup-python@v5
-        with: {python-version: "3.15"}
-      - run: make oldest
-
   tests:
     name: make ${{ matrix.target }}
     runs-on: ubuntu-latest
@@ -95,6 +85,17 @@ jobs:
       # Root may create the network namespaces without which goodput and the tests of slow links are skipped.
       - run: sudo .venv/bin/python -c "from benchmarks.hosts.network import check; check()"
       - run: sudo --preserve-env make ${{ matrix.target }} SEED=${{ github.run_number }} SHUFFLE=1 DRAWS=2000
+
+  oldest:
+    name: Oldest versions that pyproject.toml allows
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-latest
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with: {python-version: "3.15"}
+      - run: make oldest
 
   upstream:
     name: make ${{ matrix.target }}

@@ -1,13 +1,11 @@
 """Goodput of elastic training: the share of steps that survive while workers are killed, frozen and cut off.
 
-    sudo .venv/bin/python -m benchmarks.elastic.goodput --runs 3 --torchft
+    sudo .venv/bin/python -m benchmarks.elastic.goodput --runs 3
 
 Each worker has its own network namespace on this machine, behind a 100 Mbit/s link. Faults are drawn: a worker is
 killed and restarted, is frozen for five seconds, or cannot reach one other worker for ten. A step is useful if it is
 part of a committed sync. Workers sleep for the duration of a GPU step. Goodput is the rate of useful steps, relative to
-an undisturbed run of the same contender.
-
---torchft runs torchft's DiLoCo under the same faults. You must build it from source.
+an undisturbed run.
 
 The figure for fixed workers is computed, not measured: a frozen or cut-off worker stops all of them, and a killed one
 costs a restart and the steps since the last checkpoint.
@@ -28,10 +26,9 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any, NamedTuple
 
-from benchmarks.elastic.goodput_contenders import serve, train
+from benchmarks.elastic.goodput_processes import PORT, serve, train
 from benchmarks.hosts.network import Network, Unavailable, check
 from benchmarks.hosts.processes import _context
-from benchmarks.hosts.torchft_peer import MISSING, PORT, installed
 from benchmarks.printed_table import printed_table
 from benchmarks.result_rows import add_out_argument, append_row
 
@@ -63,20 +60,22 @@ def read_log(file: Path) -> list[dict[str, Any]]:
 
 
 class Cluster:
-    """The workers of one contender. As under a scheduler, a worker that exits is restarted."""
+    """The workers and their server. As under a scheduler, a worker that exits is restarted."""
 
-    def __init__(self, contender: str, network: Network, folder: str, options: argparse.Namespace) -> None:
-        self.contender, self.network, self.folder, self.options = contender, network, folder, options
+    def __init__(self, network: Network, folder: str, options: argparse.Namespace) -> None:
+        self.network = network
+        self.folder = folder
+        self.options = options
         self.address = network.address(options.workers)
-        arguments = contender, network.name(options.workers), self.address, options
+        arguments = network.name(options.workers), self.address
         self.server = _context.Process(target=serve, args=arguments, daemon=True)
         self.server.start()
         self.workers = [self.start(number) for number in range(options.workers)]
 
     def start(self, number: int) -> Any:
         """Start a worker and return its process."""
-        host, file = (self.network.name(number), self.network.address(number)), f"{number}-{time.monotonic()}"
-        arguments = self.contender, *host, f"{self.address}:{PORT}", f"{self.folder}/{file}", self.options
+        file = f"{self.folder}/{number}-{time.monotonic()}"
+        arguments = self.network.name(number), f"{self.address}:{PORT}", file, self.options
         process = _context.Process(target=train, args=arguments, daemon=True)
         process.start()
         return process
@@ -111,18 +110,16 @@ class Cluster:
             process.join()
 
 
-def measure(
-    contender: str, faults: Sequence[Fault], seconds: float, options: argparse.Namespace
-) -> tuple[float, float]:
+def measure(faults: Sequence[Fault], seconds: float, options: argparse.Namespace) -> tuple[float, float]:
     """Return the useful steps per second, and the longest time that a restarted worker needed to join."""
     with Network(options.workers + 1, options.rate * 1e6) as network, tempfile.TemporaryDirectory() as folder:
-        cluster = Cluster(contender, network, folder, options)
+        cluster = Cluster(network, folder, options)
         try:
             limit = time.monotonic() + 120
             while cluster.contributing() < options.workers:
                 if time.monotonic() > limit:
                     output = "\n".join(file.read_text()[-1000:] for file in Path(folder).glob("0-*.log"))
-                    raise SystemExit(f"The workers of {contender} did not start within two minutes:\n{output}")
+                    raise SystemExit(f"The workers did not start within two minutes:\n{output}")
                 cluster.run_until(time.monotonic() + 0.5)
             period = options.step * options.sync_every
             begin = time.monotonic() + 2 * period
@@ -140,7 +137,7 @@ def measure(
     useful = sum(begin <= step < begin + seconds for log in logs for sync in log for step in sync["steps"])
     joins = [log[0]["time"] - log[0]["started"] for log in logs if log and log[0]["started"] > begin]
     kinds = ", ".join(fault.kind for fault in faults) or "undisturbed"
-    print(f"{contender:17}{useful / seconds:6.1f} useful steps/s; {kinds}", file=sys.stderr)
+    print(f"{useful / seconds:6.1f} useful steps/s; {kinds}", file=sys.stderr)
     return useful / seconds, max(joins, default=0.0)
 
 
@@ -160,30 +157,26 @@ def main() -> None:
     parser.add_argument("--megabytes", type=float, default=2, help="size of the model")
     parser.add_argument("--step", type=float, default=0.1, help="duration of a step, in seconds")
     parser.add_argument("--sync-every", type=int, default=24, help="steps between two syncs")
-    parser.add_argument("--algorithm", default="diloco", help="our preset, such as slowmo or lean")
-    parser.add_argument("--grace", type=float, default=1, help="our grace; torchft's heartbeat timeout")
-    parser.add_argument("--torchft", action="store_true", help="also run torchft's DiLoCo")
-    parser.add_argument("--torchft-timeout", type=float, default=5, help="seconds for its collectives and recovery")
+    parser.add_argument("--algorithm", default="diloco", help="the preset, such as slowmo or lean")
+    parser.add_argument("--grace", type=float, default=1, help="seconds of the elastic workers' grace")
     parser.add_argument("--checkpoint-every", type=float, default=10, help="seconds between fixed workers' checkpoints")
     parser.add_argument("--warm-up", type=float, help=argparse.SUPPRESS)  # measuring starts once all workers train
     parser.add_argument("--seed", type=int, default=1, help="seed of the first run's faults")
     add_out_argument(parser, "goodput")
     options = parser.parse_args()
-    if options.torchft and not installed():
-        parser.error(MISSING)
     try:
         check()
     except Unavailable as error:  # `make faults` continues without this benchmark
         parser.exit(0, f"Skipped: {error}\n")
     seeds = range(options.seed, options.seed + options.runs)
     schedules = [draw_faults(seed, options.workers, options.seconds, options.every) for seed in seeds]
-    goodput: dict[str, list[float]] = {}
-    for contender in ["lightning-slowmo", "torchft"][: 1 + options.torchft]:
-        undisturbed, _ = measure(contender, [], min(options.seconds, 10 * options.step * options.sync_every), options)
-        runs = [measure(contender, faults, options.seconds, options) for faults in schedules]
-        goodput[contender] = [rate / undisturbed for rate, _ in runs]
-        restart = max(seconds for _, seconds in runs)
-        goodput.setdefault("fixed, computed", [fixed_goodput(faults, restart, options) for faults in schedules])
+    undisturbed, _ = measure([], min(options.seconds, 10 * options.step * options.sync_every), options)
+    runs = [measure(faults, options.seconds, options) for faults in schedules]
+    restart = max(seconds for _, seconds in runs)
+    goodput = {
+        "lightning-slowmo": [rate / undisturbed for rate, _ in runs],
+        "fixed, computed": [fixed_goodput(faults, restart, options) for faults in schedules],
+    }
     with printed_table(["workers"], ["goodput, %", "in each run"]) as print_row:
         for name, shares in goodput.items():
             for seed, share in zip(seeds, shares, strict=True):

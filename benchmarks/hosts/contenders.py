@@ -1,17 +1,15 @@
-"""The strategies that the benchmarks on hosts compare: DDP with and without hooks, our presets, and torchft."""
+"""The strategies that the benchmarks on hosts compare: DDP with and without hooks, and our presets."""
 
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
-from lightning.pytorch import Callback
 from lightning.pytorch.strategies import DDPStrategy
 from torch.distributed.algorithms.ddp_comm_hooks.debugging_hooks import noop_hook
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import bf16_compress_hook, fp16_compress_hook
 from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDState, powerSGD_hook
 
-from benchmarks.hosts import torchft_peer
 from lightning_slowmo import (
     PRESETS,
     Algorithm,
@@ -65,13 +63,11 @@ class Row:
         strategy: creates the argument of ``Trainer(strategy=...)``, in the worker process.
         period: number of steps after which the communication pattern repeats.
         plain: whether the algorithm has its own momentum and needs SGD without momentum.
-        callback: creates a callback that does the communication, from the addresses of all hosts.
     """
 
     strategy: Callable[[], Any]
     period: int = 1
     plain: bool = False
-    callback: Callable[[list[str]], Callback] | None = None
 
 
 def row_of(name: str, sync_every: int = 12, warmup: int = 2) -> Row:
@@ -79,8 +75,6 @@ def row_of(name: str, sync_every: int = 12, warmup: int = 2) -> Row:
     known = rows(sync_every, warmup)
     if name in known:
         return known[name]
-    if name == "torchft":  # optional, so not among the default rows
-        return replace(known["compute"], period=torchft_peer.PERIOD, callback=torchft_peer.StreamingDiLoCo)
     algorithm = written(name)
     return ours(algorithm, getattr(algorithm, "sync_every", 1), warmup)
 

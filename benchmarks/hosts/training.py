@@ -50,11 +50,6 @@ class Hosts:
     def _links(self) -> Network | None:
         return None if self.free_link else self.network
 
-    @property
-    def addresses(self) -> list[str]:
-        """The address of each host."""
-        return [self._links.address(host) if self._links else f"127.0.0.{host + 1}" for host in range(self.count)]
-
     def run[T](self, function: Callable[..., T], *arguments: Any, limit: float) -> list[T]:
         """Call ``function(hosts, rank, *arguments)`` in each process, and return the results by rank.
 
@@ -64,7 +59,7 @@ class Hosts:
             limit: the timeout in seconds.
         """
         environment = {
-            "MASTER_ADDR": self.addresses[0],
+            "MASTER_ADDR": self._links.address(0) if self._links else "127.0.0.1",
             "GLOO_SOCKET_IFNAME": "eth0" if self._links else "lo",
             "LOCAL_WORLD_SIZE": str(self.processes),
         }
@@ -90,7 +85,6 @@ class Hosts:
         row: Row,
         steps: int,
         callbacks: Sequence[L.Callback] = (),
-        validation: DataLoader | None = None,
         **options: Any,
     ) -> L.Trainer:
         """Collective: train without logs or checkpoints, and return the Trainer.
@@ -100,8 +94,7 @@ class Hosts:
             loader: this process's batches.
             row: the strategy.
             steps: the number of optimizer steps.
-            callbacks: the callbacks besides the row's own.
-            validation: this process's validation batches.
+            callbacks: the Trainer's callbacks.
             options: further arguments of the Trainer.
         """
         trainer = L.Trainer(
@@ -110,13 +103,13 @@ class Hosts:
             devices=self.processes,
             strategy=row.strategy(),
             max_steps=steps,
-            limit_val_batches=0 if validation is None else None,
+            limit_val_batches=0,
             use_distributed_sampler=False,
             barebones=True,
-            callbacks=[*callbacks, *([row.callback(self.addresses)] if row.callback else [])],
+            callbacks=list(callbacks),
             **options,
         )
-        trainer.fit(module, loader, validation)
+        trainer.fit(module, loader)
         return trainer
 
 

@@ -38,7 +38,7 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     if not given.names:
         wanted = [name for name, each in COMPARISONS.items() if given.full_size or not each.task.full_size]
         given.names = [name for name in wanted if not missing_packages([name])]
-        if missing := missing_packages(wanted):  # torchft and fairseq do not exist for every platform and Python
+        if missing := missing_packages(wanted):  # fairseq does not exist for every platform and Python
             print(f"The comparisons with {missing} are left out: `make setup` installs what this machine can run.\n")
     return given
 

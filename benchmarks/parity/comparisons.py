@@ -190,12 +190,6 @@ COMPARISONS = {
         Program("torch", "hierarchical", period=12, subgroup_size=2),
         {Convention.FIRST_AVERAGE},
     ),
-    "torchft_diloco": Comparison(
-        "DiLoCo",
-        Images("cifar10", epochs=5, steps_per_epoch=5),  # its outer momentum at this rate soon amplifies rounding
-        f"experiment=cifar10/local_sgd strategy=diloco {ALGORITHM}.outer_momentum=0.9",
-        Program("torchft", "diloco", sync_every=12, outer_lr=0.7, outer_momentum=0.9),
-    ),
     "resnet18": Comparison(
         "SlowMo over SGP, ResNet-18",
         Images("cifar10", epochs=1, steps_per_epoch=5, batch_size=2, processes=2, full_size=True),

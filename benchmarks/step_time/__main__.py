@@ -1,6 +1,6 @@
 """Measure the step time with real compute, for our strategies and for what people would use instead.
 
-    sudo python -m benchmarks.step_time                           # three models, three links, eight rows
+    sudo python -m benchmarks.step_time                           # three models, three links, seven rows
     sudo python -m benchmarks.step_time --papers                  # the papers' claims about speed
     python -m benchmarks.step_time --models tiny_gpt --rate free --strategies ddp lean_at_first
     sudo python -m benchmarks.step_time --models gpt_10m --hosts 4 --rate 10mbit --strategies ddp osgp qprsgd
@@ -8,12 +8,12 @@
 
 Every run trains with the Trainer, in a new process for each host of :mod:`benchmarks.hosts.network`. Each has one
 thread for its kernels, and a core of its own if there are enough; a sync's background threads share that core. A free
-link is the loopback. Only the other links and torchft need root. The machine must be idle.
+link is the loopback. Only the other links need root. The machine must be idle.
 
 The rows take turns in each round, and the tables show the medians over the rounds. A run times whole periods after a
 warm-up of more than one period, which leaves out compilation. ``lean_at_first`` is the first stage of ``lean``, and
-``lean`` is its last. torchft runs its Streaming DiLoCo with the period of the latter. Presets with a period above 48
-steps get one of 48. At 10 Mbit/s or less, the link sets most step times, so a run times only a sixth of the steps.
+``lean`` is its last. Presets with a period above 48 steps get one of 48. At 10 Mbit/s or less, the link sets most step
+times, so a run times only a sixth of the steps.
 
 Writes the measurements (``.json``) and appends a row (``.jsonl``) after each run. At the end it writes tables (``.md``)
 and a plot (``.png``). ``--report`` reads either kind of measurements.
@@ -29,7 +29,6 @@ from pathlib import Path
 
 from tqdm import tqdm
 
-from benchmarks.hosts import torchft_peer
 from benchmarks.hosts.network import FAST, Network, running
 from benchmarks.hosts.processes import preload
 from benchmarks.result_rows import append_row
@@ -39,7 +38,7 @@ from benchmarks.step_time.models import MODELS
 from benchmarks.step_time.timing import ALONE, Run, Timing, measure, row_named
 from lightning_slowmo.costs.quantities import bandwidth
 
-ROWS = "ddp", "ddp_fp16", "ddp_powersgd_rank_4", "torchft", "slowmo", "lean_at_first", "lean"
+ROWS = "ddp", "ddp_fp16", "ddp_powersgd_rank_4", "slowmo", "lean_at_first", "lean"
 RATES = None, 1e9, 1e8
 
 
@@ -58,8 +57,7 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     add(
         "--rate", nargs="+", type=link, help="bandwidths (default: free 1gbit 100mbit; for the papers, 1gbit to 10mbit)"
     )
-    usual = [name for name in ROWS if name != "torchft"]  # which has to be built from source
-    add("--strategies", nargs="+", default=usual, metavar="ROW", help=f"presets, configurations, or {', '.join(ROWS)}")
+    add("--strategies", nargs="+", default=ROWS, metavar="ROW", help=f"presets, configurations, or {', '.join(ROWS)}")
     add("--hosts", type=int, default=2, help="number of hosts, with one worker each")
     add("--papers", action="store_true", help="take the model, links, rows and hosts that test the papers' claims")
     add("--rounds", type=int, default=3, help="runs per model, link and row")
@@ -78,8 +76,6 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
             row_named(name)
         except (SyntaxError, TypeError, ValueError) as error:
             parser.error(f"--strategies {name}: {error}")
-    if not (given.report or given.papers) and "torchft" in given.strategies and not torchft_peer.installed():
-        parser.error(f"{torchft_peer.MISSING}, or leave it out of --strategies.")
     return given
 
 
@@ -99,7 +95,7 @@ def planned_runs(given: argparse.Namespace) -> list[Run]:
 def measure_all(given: argparse.Namespace) -> list[Timing]:
     """Time every row on every model and link, and save the measurements after each run."""
     runs = planned_runs(given)
-    needs_network = any(run.rate or run.row == "torchft" for run in runs)
+    needs_network = any(run.rate for run in runs)
     network = Network(max(run.hosts for run in runs), FAST) if needs_network else None
     timings = []
     with running(network) if network else nullcontext():

@@ -39,7 +39,7 @@ class GPT(nn.Module):
 
 
 def medium_cnn() -> nn.Module:
-    """Return the network of the race."""
+    """Return a CNN of 1.2 million parameters for CIFAR-10's images."""
     return small_cnn(10, 64, 3, "GELU", 0.2).to(memory_format=torch.channels_last)
 
 

@@ -33,7 +33,6 @@ ROW_COLOURS = COLOURS | {
     ALONE: "black",
     "ddp_fp16": "#BBBBBB",
     "ddp_powersgd_rank_4": "#CC79A7",
-    "torchft": "#E69F00",
     "lean_at_first": "#7FCEB9",
 }
 

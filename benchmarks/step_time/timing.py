@@ -39,12 +39,10 @@ class Independent(DDPStrategy):
 def row_named(name: str, steps: int = 1) -> Row:
     """Return a row of :mod:`benchmarks.hosts.contenders`, of which at least ``steps`` steps are to be timed.
 
-    Training alone and torchft run none of this package's code.
+    Training alone runs none of this package's code.
     """
     if name == ALONE:
         return Row(Independent)
-    if name == "torchft":
-        return replace(row_of(name), strategy=Independent)
     if name == END_TO_END:
         window = Window.of(period := 20, steps)
         warm_up = window.warm_up + round(WARM_UP_SHARE * (window.end - window.warm_up))

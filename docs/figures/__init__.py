@@ -3,7 +3,7 @@
 A page marks a generated passage as follows. The first word names a module of this package and its function, and any
 others are its arguments::
 
-    <!-- generated: race.table -->
+    <!-- generated: pretraining.table -->
     <!-- end of generated -->
 
 A figure inside a sentence is followed by a marker, which names a function of :mod:`docs.figures.headlines` and its

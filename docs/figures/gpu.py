@@ -11,7 +11,7 @@ from benchmarks.gpu.contenders import ALONE
 from benchmarks.gpu.link import LATENCY
 from benchmarks.gpu.programs import BASELINE
 from benchmarks.result_rows import Row, grouped
-from docs.figures.tables import load, markdown
+from docs.figures.tables import code_of, load, markdown
 from lightning_slowmo.costs.model import costs_on, plan
 
 LABELS = {
@@ -67,7 +67,7 @@ def _per_card(table: Callable[[list[Row]], str]) -> str:
     tables = []
     for rows in _current("step_times", "model", "strategy", "gbit").values():
         limits = f" {OF_SUMMARIES}" if rows[-1].get("summary") else ""
-        tables.append(f"{table(rows)}\n\n*On {_where(rows[-1])}.{limits}*")
+        tables.append(f"{table(rows)}\n\n*On one {rows[-1]['card']}; {code_of(rows)}.{limits}*")
     return "\n\n".join(tables)
 
 

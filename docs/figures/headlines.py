@@ -1,14 +1,13 @@
 """The figures that stand inside sentences. Each function returns a number, from the words of its marker."""
 
 from collections.abc import Iterator
-from math import ceil, floor
 from statistics import median
 
 from benchmarks.accuracy.rows import TEN
 from benchmarks.result_rows import Row, grouped
 from benchmarks.step_time.estimates import LATENCY
 from benchmarks.step_time.timing import ALONE
-from docs.figures import accuracy, fine_tuning, gpu, jobs, parity, pretraining, race, speed
+from docs.figures import accuracy, fine_tuning, gpu, jobs, parity, pretraining, speed
 from docs.figures.recipe_runs import published
 from docs.figures.tables import Estimate, estimate, in_percent, load, paired
 from lightning_slowmo.costs.model import costs_on, plan
@@ -109,57 +108,18 @@ def cost_of_short_job_rules(task: str) -> float:
     return paired(*in_percent([row for row in rows if row not in earlier], earlier, "value"), "value").mean
 
 
-# The race -------------------------------------------------------------------------------------------------------------
-
-
-def _in_the_race(strategy: str, column: str) -> Estimate:
-    return estimate(grouped(race.final_runs(), "strategy")[strategy], column)
-
-
-def race_seeds() -> int:
-    """Return the number of seeds behind DDP's accuracy."""
-    return _in_the_race("ddp", "accuracy").seeds
-
-
-def byte_ratio(strategy: str) -> float:
-    """Return DDP's bytes divided by a strategy's."""
-    return 100 / byte_percent(strategy)
-
-
-def byte_percent(strategy: str, baseline: str = "ddp") -> float:
-    """Return a strategy's bytes in percent of a baseline's."""
-    return 100 * _in_the_race(strategy, "mb_sent").mean / _in_the_race(baseline, "mb_sent").mean
-
-
-def _share_of_ddps_time(megabits: str) -> float:
-    """Return the time of the slower of ``quantized`` and ``lean`` on a link, divided by DDP's."""
-    (rows,) = (rows for (rate, _), rows in race.timed_runs().items() if rate == 1e6 * float(megabits))
-    seconds = speed.seconds_by_strategy(rows)
-    return max(seconds["quantized"], seconds["lean"]) / seconds["ddp"]
-
-
-def race_time_percent(megabits: str) -> float:
-    """Return the time of ``quantized`` and ``lean`` in percent of DDP's, rounded to tens."""
-    return round(100 * _share_of_ddps_time(megabits), -1)
-
-
-def race_speedup(megabits: str) -> int:
-    """Return a whole factor by which both ``quantized`` and ``lean`` are at least faster than DDP."""
-    return floor(1 / _share_of_ddps_time(megabits))
-
-
-def race_points() -> int:
-    """Return the whole points of accuracy within which ``quantized`` and ``lean`` end below DDP."""
-    runs = grouped(race.final_runs(), "strategy")
-    return ceil(max(paired(runs["ddp"], runs[name], "accuracy").mean for name in ("quantized", "lean")))
-
-
 # The end of training --------------------------------------------------------------------------------------------------
 
 
 def end_gap(strategy: str, baseline: str = "quantized") -> float:
     """Return the points of accuracy by which a preset ends below a baseline in ``cifar10_long``."""
     return -_gap(published("accuracy/cifar10_long", settings=""), strategy, baseline).mean
+
+
+def byte_ratio(strategy: str) -> float:
+    """Return the bytes of the float32 all-reduce divided by a preset's, for the dense model of ``cifar10_long``."""
+    runs = grouped(published("accuracy/cifar10_long", settings=""), "strategy")
+    return estimate(runs["allreduce"], "mb_sent").mean / estimate(runs[strategy], "mb_sent").mean
 
 
 def top_percent_gap() -> float:

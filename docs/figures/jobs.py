@@ -49,7 +49,7 @@ def short() -> str:
     rows, lines = load("speed/short_job"), []
     (alone,) = grouped(rows, "strategy")[ALONE]
     for row in rows:
-        label = LABELS[row["strategy"]] + (" of 0.18" if row["version"].startswith("0.18") else "")
+        label = LABELS[row["strategy"]]
         link = "" if row is alone else link_name(row["rate"])
         slowdowns = _training_seconds(row) / _training_seconds(alone), row["seconds"] / alone["seconds"]
         end = f"{row['end_seconds']:.0f}", f"{row['end_bytes'] / 2e6:.0f}"

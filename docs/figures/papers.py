@@ -39,14 +39,18 @@ def _beside_baseline(rows: list[Row], name: str, baseline: str, digits: int = 2)
 def other_methods() -> str:
     """Return each other paper's method against its baseline."""
     long, captions = published("accuracy/cifar10_long", settings=""), task_rows("captions")
-    lines = [
-        ("QPRSGD", "Local SGD", "CIFAR-10, accuracy", *_beside_baseline(long, "qprsgd", "local_sgd")),
-        ("SQuARM-SGD", "DDP", "CIFAR-10, accuracy", *_beside_baseline(long, "squarm_sgd", "allreduce")),
-        ("APMSqueeze", "DDP", "fine-tuning a BERT, loss", *_beside_baseline(captions, "apmsqueeze", "ddp", 3)),
-        ("QSDP", "FSDP2", "a small GPT, loss", *_beside_baseline(_sharded(), "QSDP", "FSDP2", 3)),
+    comparisons = [
+        (("QPRSGD", "Local SGD", "CIFAR-10, accuracy"), long, ("qprsgd", "local_sgd"), 2),
+        (("SQuARM-SGD", "DDP", "CIFAR-10, accuracy"), long, ("squarm_sgd", "allreduce"), 2),
+        (("APMSqueeze", "DDP", "fine-tuning a BERT, loss"), captions, ("apmsqueeze", "ddp"), 3),
+        (("QSDP", "FSDP2", "a small GPT, loss"), _sharded(), ("QSDP", "FSDP2"), 3),
     ]
+    lines, shown = [], []
+    for labels, rows, names, digits in comparisons:
+        lines.append((*labels, *_beside_baseline(rows, *names, digits)))
+        shown += sources_of_means([grouped(rows, "strategy")[name] for name in names], "value", "mb_sent")
     headings = "method", "baseline", "task and metric", "baseline's result", "difference", "bytes ÷ baseline's"
-    return markdown(headings, lines, labels=3)
+    return stamped(markdown(headings, lines, labels=3), shown)
 
 
 def _experiment(table: str, row: str) -> dict[str, Any]:

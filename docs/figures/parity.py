@@ -19,7 +19,7 @@ def comparisons() -> str:
     lines = [(f"`{name}`", COMPARISONS[name].title, *_size(row), *table.figures(row)) for name, row in rows.items()]
     headings = "comparison", "setting", "processes", "parameters", *table.FIGURES
     programs = ", ".join(dict.fromkeys(row["program"] for row in rows.values()))
-    return stamped(markdown(headings, lines, labels=2), [*rows.values()]) + f" *The other programs: {programs}.*"
+    return stamped(markdown(headings, lines, labels=2), [*rows.values()]) + f"\n\nThe other programs are {programs}."
 
 
 def _size(row: Row) -> tuple[int, str]:

@@ -67,9 +67,6 @@ def _caption(row: Row) -> str:
     sentences = [f"{row['model'] or 'An unrecorded model'} on {row['inventory'] or 'unrecorded data'}."]
     if row["settings"]:
         sentences.append(f"Changed settings: {row['settings']}.")
-    if row["commit"]:
-        commit, _, edits = row["commit"].partition(" ")
-        sentences.append(f"Commit {commit[:8]}{' with edits' if edits else ''}.")
     return f"**{escapes.markdown(title)}:** {escapes.markdown(' '.join(sentences))}"
 
 

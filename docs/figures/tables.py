@@ -1,5 +1,6 @@
 """Loads the rows of ``recipes/results``, and formats their means, differences and tables."""
 
+import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -122,13 +123,43 @@ def markdown(headings: Sequence[str], lines: Iterable[Sequence[object]], labels:
     return tabulate(cells, head, "pipe", disable_numparse=True, stralign="right", colalign=["left"] * labels)
 
 
-def stamped(table: str, rows: Sequence[Row]) -> str:
-    """Return a table with a caption that names the known machines of its rows, and says if any row is a summary."""
-    parts = [*dict.fromkeys(row["machine"] for row in rows if row["machine"])]
+def caption(rows: Sequence[Row]) -> str:
+    """Return a line with the known machines, versions and commits of some rows, which says if any is a summary."""
+    parts = [*dict.fromkeys(row["machine"] for row in rows if row["machine"]), code_of(rows)]
     if summaries := sum(row.get("summary", False) for row in rows):
         parts.append("from summaries" if summaries == len(rows) else "partly from summaries")
-    caption = "; ".join(parts)
-    return f"{table}\n\n*{caption[0].upper()}{caption[1:]}.*" if caption else table
+    text = "; ".join(part for part in parts if part)
+    return f"*{text[0].upper()}{text[1:]}.*" if text else ""
+
+
+def code_of(rows: Sequence[Row]) -> str:
+    """Name the versions and commits that made some rows. A development version counts as the release it led to."""
+    found = {version for row in rows for version in re.findall(r"(?<![\d.])(\d+)\.(\d+)", row["version"] or "")}
+    versions = [".".join(version) for version in sorted(found, key=lambda version: tuple(map(int, version)))]
+    commits = [*dict.fromkeys(_short(row["commit"]) for row in rows if row["commit"])]
+    if commits and not all(row["commit"] for row in rows):
+        commits.append("unrecorded ones")
+    return "; ".join(_listed(noun, names) for noun, names in (("version", versions), ("commit", commits)) if names)
+
+
+def _short(commit: str) -> str:
+    digest, _, edits = commit.partition(" ")
+    return f"{digest[:8]} with edits" if edits else digest[:8]
+
+
+def _listed(noun: str, names: Sequence[str]) -> str:
+    *first, last = names
+    return f"{noun}s {', '.join(first)} and {last}" if first else f"{noun} {last}"
+
+
+def source(name: str) -> str:
+    """Return the caption for a picture or a paragraph that rests on all rows of ``recipes/results/NAME.jsonl``."""
+    return caption(load(name))
+
+
+def stamped(table: str, rows: Sequence[Row]) -> str:
+    """Return a table with the :func:`caption` of its rows."""
+    return f"{table}\n\n{caption(rows)}".rstrip()
 
 
 def per_machine(rows: Sequence[Row], table: Callable[[list[Row]], str]) -> str:

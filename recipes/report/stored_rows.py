@@ -22,11 +22,6 @@ from recipes.storage.record import SWEPT, Record
 
 FILE = "rows.jsonl"
 
-FAST_SIMULATION = "trainer._target_=benchmarks.fast_simulation.trainer"
-
-FAST_SIMULATIONS = {FAST_SIMULATION, "trainer._target_=benchmarks.fast_simulation.compiled_trainer"}
-"""The overrides that change how an experiment is computed, and none of its settings."""
-
 ARITHMETIC = {"trainer.precision", "trainer.accumulate_grad_batches", "data.batch_size", "data.max_tokens"}
 """The settings that may differ from a paper's cluster, but still change a result."""
 
@@ -87,7 +82,7 @@ def _changes(record: Record, tuned: Mapping[str, Any]) -> set[str]:
     if record.settings is None or not is_built_in(record):
         given = {word: word.lstrip("+").partition("=")[0] for word in record.overrides}
         hidden = [word for word, key in given.items() if key in CHOICES or key.endswith(SWEPT)]
-        return {*changed(record.overrides), *hidden} - FAST_SIMULATIONS
+        return {*changed(record.overrides), *hidden}
     config, theirs = _experiment(record.experiment), settings_of([f"experiment={record.experiment}"])
     other = paper._changed(paper._with_algorithm(record.settings), paper._with_algorithm(theirs))
     found = {key: value for key, value in other.items() if not _is_placement(key) and key not in tuned}
@@ -96,7 +91,7 @@ def _changes(record: Record, tuned: Mapping[str, Any]) -> set[str]:
     own = {"data": record.data, "model": record.model, "strategy": record.label, "metric": record.metric}
     chosen = {**config.hydra.runtime.choices, "metric": config.metric}
     found |= {name: own[name] for name in CHOICES if own[name] != chosen[name]}
-    return {_without_folders(f"{key}={value}") for key, value in found.items()} - FAST_SIMULATIONS
+    return {_without_folders(f"{key}={value}") for key, value in found.items()}
 
 
 def _is_placement(key: str) -> bool:

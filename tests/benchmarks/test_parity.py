@@ -1,4 +1,4 @@
-"""The recipes take the same steps as FairScale, fairseq, torch's model averaging and torchft."""
+"""The recipes take the same steps as FairScale, fairseq and torch's model averaging."""
 
 import numpy as np
 import pytest

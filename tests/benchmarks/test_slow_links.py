@@ -148,27 +148,6 @@ def test_sigterm_removes_the_network_of_a_running_benchmark(network_rights, tmp_
 
 @pytest.mark.slow
 @pytest.mark.processes
-def test_the_race_times_whole_runs_over_the_limited_link_and_reuses_them(network_rights, tmp_path):
-    options = "--epochs 2 --width 4 --batch 250 --trials 1 --trial-epochs 1 --trial-width 2 --rate 1mbit --seed 1"
-    command = [sys.executable, "-m", "benchmarks.race", *options.split(), "--out", str(tmp_path)]
-    command += ["--methods", "ddp, accumulate 4", "lean"]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=900)
-    assert done.returncode == 0, done.stderr[-3000:]
-    assert (tmp_path / "race.png").read_bytes().startswith(b"\x89PNG")
-    measured = (tmp_path / "measurements.json").read_text()
-    alone, ddp, lean = (each["points"] for each in json.loads(measured) if not each["run"]["held_out"])
-    assert [[point["steps"] for point in points] for points in (alone, ddp, lean)] == [[40, 80], [10, 20], [40, 80]]
-    for first, last in (alone, ddp, lean):
-        assert (first["lr"], last["lr"]) == pytest.approx((0.4 * 0.6545, 0), abs=1e-4)  # 2/5 of the cosine, and all
-        assert last["loss"] < first["loss"]
-        assert last["seconds"] > max(first["seconds"], 8 * last["mb_sent"])
-    assert alone[-1]["mb_sent"] < 0.005 < lean[-1]["mb_sent"] < ddp[-1]["mb_sent"]
-    subprocess.run(command, capture_output=True, timeout=500, check=True)
-    assert (tmp_path / "measurements.json").read_text() == measured
-
-
-@pytest.mark.slow
-@pytest.mark.processes
 def test_the_timed_steps_with_real_compute_cross_the_limited_link(network_rights, tmp_path):
     options = "--models tiny_gpt --rate 20mbit --strategies ddp slowmo lean_at_first --steps 6 --rounds 1"
     command = [sys.executable, "-m", "benchmarks.step_time", *options.split(), "--out", str(tmp_path / "out")]

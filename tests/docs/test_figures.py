@@ -47,11 +47,12 @@ def test_no_marked_figure_escapes_the_generator():
 
 
 @pytest.mark.parametrize(("old", "new"), [("9", "3"), ("-0.00", "3.00"), ("ten", "three"), ("half", "third")])
-def test_a_figure_in_a_sentence_is_corrected_in_the_form_that_it_has(old, new):
-    assert regenerated(f"Of **{old}<!--=race_seeds--> seeds**.") == f"Of **{new}<!--=race_seeds--> seeds**."
+def test_a_figure_in_a_sentence_is_corrected_in_the_form_that_it_has(old, new, monkeypatch):
+    monkeypatch.setattr("docs.figures.headlines.seeds", lambda: 3, raising=False)
+    assert regenerated(f"Of **{old}<!--=seeds--> seeds**.") == f"Of **{new}<!--=seeds--> seeds**."
 
 
-@pytest.mark.parametrize("figure", ["ten<!--=disjoint_gap-->", "several<!--=race_seeds-->"])
+@pytest.mark.parametrize("figure", ["ten<!--=disjoint_gap-->", "several<!--=end_gap lean-->"])
 def test_a_figure_without_a_word_is_refused(figure):
     with pytest.raises(ValueError, match="Write it in digits"):
         regenerated(figure)
@@ -149,14 +150,23 @@ def test_a_caption_names_only_the_rows_that_its_table_shows(results):
         settings = {key: row[key] for key in ("task", "workers", "steps", "held_out", "lr")}
         for seed in range(1, 4):
             run = {"strategy": name, "value": 50.0 + seed, "machine": "8 × H100"}
-            append_row(results / "accuracy/tasks.jsonl", settings | run, seed)
-    assert accuracy.disjoint_classes().endswith("\n\n*8 × H100.*")
+            code = {"version": "0.30.0.dev0", "commit": "abcdef0123"}
+            append_row(results / "accuracy/tasks.jsonl", settings | run | code, seed)
+    assert accuracy.disjoint_classes().endswith("\n\n*8 × H100; version 0.30; commit abcdef01.*")
 
 
 def test_a_pivot_names_only_the_last_row_of_each_cell():
-    old = {"strategy": "ddp", "machine": "8 × H100", "summary": True, "peak": 1}
-    rows = [old, old | {"summary": False, "peak": 2}]
-    assert tables.pivot(rows, lambda _: "peak", "{peak}".format_map).endswith(" 2 |\n\n*8 × H100.*")
+    old = {"strategy": "ddp", "machine": "8 × H100", "version": "0.1.0", "commit": None, "summary": True, "peak": 1}
+    rows = [old, old | {"version": "0.2.0", "summary": False, "peak": 2}]
+    assert tables.pivot(rows, lambda _: "peak", "{peak}".format_map).endswith(" 2 |\n\n*8 × H100; version 0.2.*")
+
+
+def test_a_caption_lists_the_versions_in_order_and_admits_edited_and_unrecorded_commits():
+    rows = [
+        {"machine": None, "version": "0.10.0 or 0.11.0.dev0", "commit": "0123456789 with edits ffff"},
+        {"machine": None, "version": "0.9.0", "commit": None},
+    ]
+    assert tables.caption(rows) == "*Versions 0.9, 0.10 and 0.11; commits 01234567 with edits and unrecorded ones.*"
 
 
 def test_a_table_keeps_its_cells_as_written():

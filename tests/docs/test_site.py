@@ -32,5 +32,5 @@ def test_every_link_of_the_built_site_leads_somewhere(tmp_path: Path):
     done = subprocess.run(build, cwd=ROOT, capture_output=True, text=True, check=False)
     assert not done.returncode, done.stderr
     assert (tmp_path / "index.html").is_file()
-    assert "url=../speed/#the-race" in (tmp_path / "recipes/results/race/index.html").read_text()
+    assert "url=../speed/#stragglers" in (tmp_path / "recipes/results/stragglers/index.html").read_text()
     assert not dead_links(tmp_path)

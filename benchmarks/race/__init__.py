@@ -1,1 +1,0 @@
-"""A race from the start of training to its end, by the clock."""

@@ -1,1 +1,0 @@
-"""The methods that the race compares, their tuning, and its data."""
