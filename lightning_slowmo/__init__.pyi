@@ -8,6 +8,7 @@ from .algorithms.apmsqueeze import APMSqueeze as APMSqueeze
 from .algorithms.bmuf import BMUF as BMUF
 from .algorithms.des_loc import DESLOC as DESLOC
 from .algorithms.diloco import DiLoCo as DiLoCo
+from .algorithms.dq_sgd import DQSGD as DQSGD
 from .algorithms.gossip import Gossip as Gossip
 from .algorithms.iso_loco import IsoLoCo as IsoLoCo
 from .algorithms.lean import Lean as Lean

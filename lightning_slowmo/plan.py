@@ -46,7 +46,10 @@ MANY_WORKERS = 32
 SOURCES = {"gpu": "estimated for a GPU", "cpu": "estimated from measurements on one CPU core"}
 """Where the cost of the syncs' computation comes from, without ``--measure``."""
 
-NEED_WHOLE_TENSORS = "iso_loco", "choco_sgd", "sparq_sgd", "squarm_sgd", "apmsqueeze", "sketched_sgd", "sensed_sgd"
+NEED_WHOLE_TENSORS = (
+    *("iso_loco", "choco_sgd", "sparq_sgd", "squarm_sgd"),
+    *("apmsqueeze", "sketched_sgd", "sensed_sgd", "dq_sgd"),
+)
 """The presets that do not work on shards."""
 
 

@@ -8,6 +8,7 @@ from lightning_slowmo.algorithms.apmsqueeze import APMSqueeze
 from lightning_slowmo.algorithms.bmuf import BMUF
 from lightning_slowmo.algorithms.des_loc import DESLOC
 from lightning_slowmo.algorithms.diloco import DiLoCo
+from lightning_slowmo.algorithms.dq_sgd import DQSGD
 from lightning_slowmo.algorithms.gossip import Gossip
 from lightning_slowmo.algorithms.iso_loco import IsoLoCo
 from lightning_slowmo.algorithms.lean import Lean
@@ -58,6 +59,7 @@ PRESETS: dict[str, Algorithm] = {
     "apmsqueeze": APMSqueeze(),
     "sketched_sgd": SketchedSGD(),
     "sensed_sgd": SensedSGD(),
+    "dq_sgd": DQSGD(),
 }
 """The algorithm configuration behind each name in ``Trainer(strategy="...")``."""
 

@@ -68,11 +68,18 @@ def dense_gradients(workers: Workers, optimizer: Optimizer) -> list[list[Tensor]
     return used
 
 
+def _gradient_buckets(workers: Workers, optimizer: Optimizer) -> list[Bucket]:
+    """Collective: return the gradients of :func:`dense_gradients`, in the same buckets on all workers."""
+    groups = dense_gradients(workers, optimizer)
+    return [
+        bucket.of([p.grad for p in bucket.parameters if p.grad is not None])
+        for bucket in buckets(as_one_group(groups), bucket_numel(groups))
+    ]
+
+
 def average_gradients(workers: Workers, optimizer: Optimizer) -> None:
     """Collective: all-reduce the gradients. A gradient that is missing on some workers counts as zero there."""
-    groups = dense_gradients(workers, optimizer)
-    for bucket in buckets(as_one_group(groups), bucket_numel(groups)):
-        gradients = Bucket(bucket.parameters, bucket.group, [p.grad for p in bucket.parameters if p.grad is not None])
+    for gradients in _gradient_buckets(workers, optimizer):
         wait_for(workers._average_bucket(gradients))
 
 
@@ -110,6 +117,8 @@ class GradientExchange(Runtime):
 class AveragedGradients(GradientExchange):
     """Keeps the parameters identical on all workers by averaging the gradients.
 
+    To exchange them in another way, override :meth:`after_backward`, and start it with :meth:`gradient_buckets`.
+
     Args:
         optimizer: the inner optimizer.
         workers: the workers that train together.
@@ -130,6 +139,13 @@ class AveragedGradients(GradientExchange):
         self.next_phase.steps, self.next_phase.previous_phase = self.steps, self
         self.next_phase.stepped = dict(self.stepped)
         return self.next_phase
+
+    def gradient_buckets(self) -> list[Bucket]:
+        """Collective: return the gradients in buckets, each of which can ``read()`` and ``write(x)`` one vector.
+
+        All workers get the same layout: a gradient that is missing on some counts as zero there.
+        """
+        return _gradient_buckets(self.workers, self.optimizer)
 
     def after_backward(self) -> None:
         """All-reduce the gradients."""

@@ -184,7 +184,7 @@ class SqueezedAdam(GradientExchange):
         adam, steps = self.optimizer.state, self.steps_since_sync
         if self.config.warmup_steps == "auto":
             may_end = not self._rate_trend.rising
-            due = may_end and steps + 1 > (steps + self._last_step - self.steps) / 4
+            due = may_end and steps + 1 > (steps + self.steps_left) / 4
             checks_stability = steps % round(1 / (1 - beta[self.warming_up[0]])) == 0
         else:
             may_end = due = steps % self.config.warmup_steps == 0

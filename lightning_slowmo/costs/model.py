@@ -56,6 +56,7 @@ ROWS = {
     "apmsqueeze": (1, "two-shot", 0.125, 1.25),
     "sketched_sgd": (1, "all-reduce", 0.56, 2.0),
     "sensed_sgd": (1, "two-shot", 0.252, 0.0),
+    "dq_sgd": (1, "all-gather", 1.008, 0.0),  # at most: its bits depend on the gradients
 }
 """Per preset: steps between exchanges, kind of exchange, payload bytes per parameter, and extra memory in float32
 copies of the parameters (beyond weights, gradients and the inner optimizer's state)."""
@@ -92,6 +93,7 @@ COMPUTATION = {
     "apmsqueeze": (6.5, 14, 69),
     "sketched_sgd": (10.1, 58, 112),
     "sensed_sgd": (15.2, 201, 290),
+    "dq_sgd": (6.8, 37, 63),
 }
 """Per preset, from ``benchmarks.compute.sync_cost``: the ms of a sync regardless of its size; the ns per parameter and
 period on one core of a 2 GHz Xeon, with the fused kernels; and how often the plain kernels pass over the model in

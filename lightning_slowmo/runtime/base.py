@@ -329,6 +329,11 @@ class Runtime(ABC):
         return self.outer_step_due and self.steps_since_sync >= self.overlap
 
     @property
+    def steps_left(self) -> float:
+        """The optimizer steps until this worker's run ends; infinite unless a Trainer knows them."""
+        return self._last_step - self.steps
+
+    @property
     def first_step(self) -> int:
         """The step at which this runtime's phase starts."""
         return self.previous_phase.until if self.previous_phase else 0

@@ -228,6 +228,8 @@ def compare(commit):
         archive = subprocess.check_output(["git", "archive", commit, "lightning_slowmo"], cwd=ROOT)
         subprocess.run(["tar", "-x", "-C", folder], input=archive, check=True)
         before, now = pool.map(printed_with, [folder, ROOT])
+    known = {line.partition(": ")[0] for line in before}
+    now = [line for line in now if line.partition(": ")[0] in known]  # the commit may lack a preset
     if before != now:
         sys.exit("\n".join(difflib.unified_diff(before, now, commit, "working tree", n=0, lineterm="")))
     print(f"All {len(now)} runs have the weights and byte counts of {commit}.")

@@ -13,6 +13,7 @@ from torch import Tensor
 from torch.nn import Parameter
 from torch.optim import Optimizer
 
+from lightning_slowmo.algorithms.dq_sgd import DQSGD
 from lightning_slowmo.algorithms.quantized import Quantized
 from lightning_slowmo.algorithms.sensed_sgd import SensedSGD
 from lightning_slowmo.algorithms.sketched_sgd import SketchedSGD
@@ -138,7 +139,7 @@ def limit_against_cpu(algorithm: Algorithm, dtype: torch.dtype, on_gpu: bool = T
     """Return the limit of :func:`device_against_cpu`; None if a healthy device may update other coordinates."""
     if isinstance(algorithm, SketchedSGD):  # many elements have the same estimate, and devices break ties differently
         return None
-    stochastic = isinstance(algorithm, Quantized) or isinstance(getattr(algorithm, "compressor", None), QSGD)
+    stochastic = isinstance(algorithm, Quantized | DQSGD) or isinstance(getattr(algorithm, "compressor", None), QSGD)
     if on_gpu and stochastic:  # the noise is from the device's generator
         return NOISY
     if dtype == torch.float64:

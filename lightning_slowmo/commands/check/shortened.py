@@ -26,6 +26,7 @@ SETTINGS: dict[str, dict[str, Any]] = {
     "apmsqueeze": {"warmup_steps": 4, "uncompressed_below": 4},
     "sketched_sgd": {"k": 0.05, "columns": 0.1, "uncompressed_below": 4},
     "sensed_sgd": {"block": 64, "uncompressed_below": 4},
+    "dq_sgd": {"total_steps": 24, "contraction": 0.9},
 }
 """What ends a preset's warm-up early, and lets it compress small tensors."""
 

@@ -35,7 +35,7 @@ def test_a_custom_sync_need_not_reset_the_step_counter():
     assert together(Workers.simulated(2), train) == [4, 4]
 
 
-@pytest.mark.parametrize("algorithm", ["allreduce", "apmsqueeze", "sketched_sgd", "sensed_sgd"])
+@pytest.mark.parametrize("algorithm", ["allreduce", "apmsqueeze", "sketched_sgd", "sensed_sgd", "dq_sgd"])
 def test_uneven_batches_with_a_gradient_exchange_raise_on_all_workers(algorithm):
     def train(workers):
         net = torch.nn.Linear(4, 1)

@@ -11,7 +11,7 @@ from tests.harness import run_trainers
 from tests.on_workers import taking_turns
 from tests.strategies.models import Regression, data, trainer
 
-ONE_MODEL = "allreduce", "apmsqueeze", "sketched_sgd", "sensed_sgd"
+ONE_MODEL = "allreduce", "apmsqueeze", "sketched_sgd", "sensed_sgd", "dq_sgd"
 """The presets that exchange gradients, as DDP does: their workers have the same weights at every step."""
 
 STREAMED = {
