@@ -7,7 +7,7 @@ from benchmarks.accuracy.rows import TEN
 from benchmarks.result_rows import Row, grouped
 from benchmarks.step_time.estimates import LATENCY
 from benchmarks.step_time.timing import ALONE
-from docs.figures import accuracy, fine_tuning, gpu, jobs, parity, pretraining, speed
+from docs.figures import accuracy, fine_tuning, gpu, jobs, parity, pretraining, speed, two_bits
 from docs.figures.recipe_runs import published
 from docs.figures.tables import Estimate, estimate, in_percent, load, paired
 from lightning_slowmo.costs.model import costs_on, plan
@@ -32,10 +32,21 @@ def gpu_step_ratio(strategy: str, other: str, gbit: str = "") -> float:
 # Fine-tuning and pretraining ------------------------------------------------------------------------------------------
 
 
+def fine_tuning_speedup(strategy: str) -> float:
+    """Return DDP's step time over a strategy's in the fine-tuning at 1 Gbit/s."""
+    slowdowns = fine_tuning.slowdowns()
+    return slowdowns["ddp"] / slowdowns[strategy]
+
+
 def large_batch_gap(strategy: str) -> float:
     """Return by how many percent a strategy's loss exceeds DDP's in the fine-tuning with eight times the batch."""
     runs = grouped(load("accuracy/large_batch"), "strategy")
     return paired(*in_percent(runs[strategy], runs["ddp"], "loss"), "loss").mean
+
+
+def two_bits_gap(task: str) -> float:
+    """Return by how many percent 2 bits raise DDP's loss in a task."""
+    return paired(*two_bits.above_ddp(task), "value").mean
 
 
 def two_bits_step(megabits: str) -> float:

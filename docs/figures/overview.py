@@ -1,6 +1,6 @@
-"""The README's table and picture: step times on a GPU and on CPUs, and the losses of fine-tuning and pretraining."""
+"""The README's table and picture: speed on a GPU and on CPUs, and the losses of fine-tuning and pretraining."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from matplotlib import rc_context
@@ -9,7 +9,7 @@ from matplotlib.figure import Figure
 
 from benchmarks.result_rows import Row
 from docs.figures import fine_tuning, gpu, pretraining, two_bits
-from docs.figures.tables import markdown, paired, with_interval
+from docs.figures.tables import markdown, paired, versions_of, with_interval
 from lightning_slowmo.colours import COLOURS
 from recipes.report.plots import STYLE
 
@@ -55,17 +55,25 @@ def _rounded(value: float | None) -> float | None:
     return None if value is None else round(value, 6)
 
 
+def _speedups(slowdowns: Mapping[str, float]) -> dict[str, str]:
+    """Format DDP's step time over each strategy's, given all over that of training alone."""
+    return {name: f"{slowdowns['ddp'] / slowdown:.1f}" for name, slowdown in slowdowns.items()}
+
+
 def table() -> str:
     """Return the README's table."""
-    on_gpu = gpu.slowdowns(gbit=10)
-    lines = []
-    for row in figures():
+    rows, lines = figures(), []
+    on_gpu = _speedups(gpu.slowdowns(gbit=10))
+    on_cpus = _speedups({row["strategy"]: row["slowdown"] for row in rows})
+    for row in rows:
         name = row["strategy"]
-        slowdowns = (f"{each:.2f}" if each else "" for each in (on_gpu.get(ON_GPU.get(name, name)), row["slowdown"]))
+        speedups = on_gpu.get(ON_GPU.get(name, name), ""), on_cpus[name]
         losses = (with_interval(*row[task], 1, "+") if row[task] else "" for task in ("fine-tuning", "pretraining"))
-        lines.append((LABELS[name], ADVICE[name], *slowdowns, *losses))
-    headings = "strategy", "when to take it", "GPU step", "CPU step", "fine-tuning loss, %", "pretraining loss, %"
-    return f"{markdown(headings, lines, labels=2)}\n\n*The GPU is {gpu.timed_on()}.*"
+        lines.append((LABELS[name], ADVICE[name], *speedups, *losses))
+    headings = "strategy", "when to take it", "GPU speed-up, 10 Gbit/s", "CPU speed-up, 1 Gbit/s"
+    text = markdown((*headings, "fine-tuning loss", "pretraining loss"), lines, labels=2)
+    timed_on_cpus = versions_of([*fine_tuning.timed(), *fine_tuning.timed("two_bits")])
+    return f"{text}\n\n*The GPU is {gpu.timed_on()}; the CPUs' times are of {timed_on_cpus}.*"
 
 
 @rc_context(STYLE)

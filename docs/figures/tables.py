@@ -132,14 +132,18 @@ def caption(rows: Sequence[Row]) -> str:
     return f"*{text[0].upper()}{text[1:]}.*" if text else ""
 
 
-def code_of(rows: Sequence[Row]) -> str:
-    """Name the versions and commits that made some rows. A development version counts as the release it led to."""
+def versions_of(rows: Sequence[Row]) -> str:
+    """Name the versions that made some rows. A development version counts as the release that followed it."""
     found = {version for row in rows for version in re.findall(r"(?<![\d.])(\d+)\.(\d+)", row["version"] or "")}
-    versions = [".".join(version) for version in sorted(found, key=lambda version: tuple(map(int, version)))]
+    return _listed("version", [".".join(each) for each in sorted(found, key=lambda each: tuple(map(int, each)))])
+
+
+def code_of(rows: Sequence[Row]) -> str:
+    """Name the versions and commits that made some rows."""
     commits = [*dict.fromkeys(_short(row["commit"]) for row in rows if row["commit"])]
     if commits and not all(row["commit"] for row in rows):
         commits.append("unrecorded ones")
-    return "; ".join(_listed(noun, names) for noun, names in (("version", versions), ("commit", commits)) if names)
+    return "; ".join(filter(None, (versions_of(rows), _listed("commit", commits))))
 
 
 def _short(commit: str) -> str:
@@ -148,6 +152,8 @@ def _short(commit: str) -> str:
 
 
 def _listed(noun: str, names: Sequence[str]) -> str:
+    if not names:
+        return ""
     *first, last = names
     return f"{noun}s {', '.join(first)} and {last}" if first else f"{noun} {last}"
 

@@ -1,4 +1,4 @@
-"""A quantized all-reduce of the gradients at every step, which in 4 bits sends about a seventh of DDP's bytes."""
+"""A quantized all-reduce at every step, which in 4 bits sends about a seventh of DDP's bytes for a dense model."""
 
 from collections.abc import Hashable, Iterable, Mapping
 from dataclasses import dataclass

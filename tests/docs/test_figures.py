@@ -125,14 +125,14 @@ def test_another_machines_times_get_a_table_of_their_own(name, table, results):
 def test_the_rows_of_a_later_version_replace_a_cards_tables(results):
     later = {"version": "99.0", "summary": False}
     for row in load("speed/gpu_step_times", model="gpt2"):
-        timing = {"seconds": 7 * row["alone_seconds"], "parameters": 124e6}
+        timing = {"seconds": (21 if row["strategy"] == "ddp" else 3) * row["alone_seconds"], "parameters": 124e6}
         append_row(results / "speed/gpu_step_times.jsonl", row | later | timing)
     checks = [{"check": "a", "outcome": "passed"}, {"check": "b", "outcome": "failed"}]
     for row in checks:
         append_row(
             results / "speed/gpu_checks.jsonl", load("speed/gpu_checks")[0] | later | {"count": 1, "tests": 3} | row
         )
-    assert re.search(r"\| `lean` \|[^|]*\| 7.00 \|.*version 99.0", unpadded(overview.table()), re.DOTALL)
+    assert re.search(r"\| `lean` \|[^|]*\| 7.0 \|.*version 99.0", unpadded(overview.table()), re.DOTALL)
     assert "1 of 3 GPU tests passed and 1 failed (1 skipped or cut short). `slowmo-check` has not" in gpu.what_has_run()
     assert "`quantized`" in gpu.planner()
 

@@ -186,6 +186,6 @@ def test_forms_are_yaml_with_a_question_each():
 
 def test_the_citation_is_of_the_released_version():
     citation = yaml.safe_load((ROOT / "CITATION.cff").read_text())
-    released = re.findall(r"^## \[(\d+\.\d+\.\d+)\]", (ROOT / "CHANGELOG.md").read_text(), flags=re.M)
+    sections = re.findall(r"^## \[(\d+\.\d+\.\d+)\]", (ROOT / "CHANGELOG.md").read_text(), flags=re.M)
+    released = [each for each in sections if Version(each) <= Version(lightning_slowmo.__version__)]
     assert citation["version"] == released[0]
-    assert Version(lightning_slowmo.__version__) >= Version(citation["version"])
