@@ -16,7 +16,7 @@ from recipes.report.plots import STYLE
 ADVICE = {
     "quantized": "**try first**: Ethernet within a site, such as 10 Gbit/s",
     "quantized_2bit": "slower links, without more memory",
-    "slowmo": "to use the SlowMo paper's method",
+    "slowmo": "to follow SlowMo's paper",
     "lean": "the slowest links, as between sites",
     "ddp": "fast links, such as 100 Gbit/s",
     "ddp_fp16": "",
