@@ -28,6 +28,7 @@ from torch.utils._python_dispatch import TorchDispatchMode, _pop_mode, _push_mod
 
 from lightning_slowmo.communication.buckets import on_device
 from lightning_slowmo.communication.transfer import Job
+from lightning_slowmo.communication.wait_clock import WAITS
 
 CARD = torch.device("cuda", 3)
 """Not GPU 0, which is the current device of every new thread, and would hide a missing ``set_device``."""
@@ -287,6 +288,7 @@ class Pretend(TorchDispatchMode):
         changed["cuda.current_stream"] = lambda device: device
         changed["cuda.set_device"] = lambda device: card.current_devices.update({current_thread(): device})
         self.patches = [patch(f"torch.{name}", value) for name, value in changed.items()]
+        self.patches.append(patch.object(WAITS, "recorder", None))  # one of this GPU must not outlive it
         run = Job.run
 
         def run_on_this_gpu(job: Job) -> None:  # a dispatch mode belongs to one thread

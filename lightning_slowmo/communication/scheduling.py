@@ -1,6 +1,5 @@
 """Decides when and where a collective of tensors runs: at once, deferred, or on a background thread's lane."""
 
-import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
@@ -38,7 +37,6 @@ class Scheduling(ControlPlane):
     def __init__(self, group: Any = None, control: Any = None, timeout: timedelta = TIMEOUT) -> None:
         super().__init__(group, control, timeout)
         self.deferred: list[Callable[[], None]] = []
-        self.waited = 0.0
         self._transfer: Transfer | None = None  # collects the collectives of in_background()
         self._partitions: list[list[list[int]]] = []  # the ranks of every process's group and node, if they are known
 
@@ -140,15 +138,9 @@ class Scheduling(ControlPlane):
 
     def _join(self, job: Job, counting: bool) -> None:
         with waiting_for(TENSORS):
-            self._timed(job.wait)
+            job.wait()
         while counting and job.volumes:
             self._add_bytes(*job.volumes.pop(), payload=True)
-
-    def _timed(self, wait: Callable[[], None]) -> None:
-        start = time.perf_counter()
-        wait()
-        if not on_background_thread():
-            self.waited += time.perf_counter() - start
 
     def _launch[T](
         self, sent: int, received: int, operation: Callable[..., Any], result: Callable[[], T], *tensors: Tensor
@@ -168,7 +160,7 @@ class Scheduling(ControlPlane):
         elif on_background_thread():
             wait = self._start_on_lane(operation, tensors)
         else:
-            wait = partial(self._timed, self._start(operation, self.group, tensors))
+            wait = self._start(operation, self.group, tensors)
 
         def wait_for_result() -> T:
             wait()

@@ -1,7 +1,7 @@
-"""Calls a listener around the collectives that the user's code, or Lightning's, runs between all processes.
+"""Times the collectives that the user's code, or Lightning's, runs between all processes, and announces them.
 
-Not all supported versions of torch have such a hook. Every function of ``torch.distributed``, however it was imported,
-calls a method of ``ProcessGroup``, so these methods and ``Work.wait`` are wrapped while there is a listener.
+Every function of ``torch.distributed``, however it was imported, calls a method of ``ProcessGroup``, so these methods
+and ``Work.wait`` are wrapped while there is a listener or a timer.
 
 A listener that waits must be called on all ranks or on none. Collectives that C++ or a compiled graph launches are not
 seen, and one rank may run eagerly what another has compiled. So compiled functions and backward passes call none.
@@ -14,14 +14,14 @@ made asynchronous too, so that no rank meets before it.
 
 ``new_group()`` counts as a blocking collective, because all ranks must call it.
 
-Patches these methods and functions during training, if steps can be skipped or DDP's ``join()`` is used.
+Patches these methods and functions while several workers train.
 """
 
 import sys
 import warnings
 from collections.abc import Callable, Collection, Iterator
 from concurrent.futures import Future
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from itertools import count
 from operator import attrgetter
@@ -34,7 +34,9 @@ from weakref import WeakKeyDictionary, WeakSet, ref
 import torch
 import torch.distributed as dist
 
+from lightning_slowmo.attributes import SharedPatches
 from lightning_slowmo.communication import process_groups
+from lightning_slowmo.communication.wait_clock import WAITS
 
 METHODS = (
     *("allreduce", "allreduce_coalesced", "reduce", "broadcast", "barrier"),
@@ -62,7 +64,7 @@ TORCH_INTERNALS = (
     "distributed.distributed_c10d._new_group_with_tag",
     "distributed.distributed_c10d._world.pg_group_ranks",
 )
-"""The private names of torch without which no listener is called."""
+"""The private names of torch without which nothing is wrapped."""
 
 own_groups: WeakSet[Any] = WeakSet()
 """The process groups in which this package communicates."""
@@ -97,7 +99,7 @@ class Listener(Protocol):
 
 _listeners: list[tuple[Listener, int, ref[Any]]] = []  # with their threads and groups
 _before_wait: WeakKeyDictionary[Any, tuple[Listener, str, int]] = WeakKeyDictionary()  # by work
-_originals: dict[tuple[Any, str], Any] = {}
+_timed_works: WeakSet[Any] = WeakSet()
 
 
 def is_listening() -> bool:
@@ -108,25 +110,28 @@ def is_listening() -> bool:
 @contextmanager
 def listening(listener: Listener, group: Any) -> Iterator[None]:
     """In this context, call a listener for this thread's collectives that include a group's ranks; the newest only."""
-    if not _listeners and _check_internals():
-        for name in vars(dist.ProcessGroup).keys() & METHODS:
-            _wrap(dist.ProcessGroup, name, partial(_announced, name))
-        _wrap(dist.Work, "wait", _watched)
-        _wrap(dist.distributed_c10d, "_new_group_with_tag", _announced_group)  # new_group(), however it was imported
-        _wrap(dist.ProcessGroup, "monitored_barrier", partial(_threaded, "monitored_barrier"))
-        if infinite_barrier := getattr(
-            sys.modules.get("lightning.fabric.utilities.distributed"), "_InfiniteBarrier", None
-        ):
-            _wrap(infinite_barrier, "__enter__", partial(_threaded, "rank_zero_first"))
     _listeners.append(entry := (listener, get_ident(), ref(group)))
     try:
-        yield
+        with COLLECTIVE_PATCHES.applied():
+            yield
     finally:
         _listeners.remove(entry)
         _before_wait.clear()
-        while _originals and not _listeners:
-            (owner, name), original = _originals.popitem()
-            setattr(owner, name, original)
+
+
+def _patches() -> Iterator[tuple[Any, str, Any]]:
+    if not _check_internals():
+        return
+    for name in vars(dist.ProcessGroup).keys() & METHODS:
+        yield _wrapped(dist.ProcessGroup, name, partial(_announced, name))
+    yield _wrapped(dist.Work, "wait", _watched)
+    yield _wrapped(dist.distributed_c10d, "_new_group_with_tag", _announced_group)  # new_group(), however imported
+    yield _wrapped(dist.ProcessGroup, "monitored_barrier", partial(_threaded, "monitored_barrier"))
+    if infinite_barrier := getattr(sys.modules.get("lightning.fabric.utilities.distributed"), "_InfiniteBarrier", None):
+        yield _wrapped(infinite_barrier, "__enter__", partial(_threaded, "rank_zero_first"))
+
+
+COLLECTIVE_PATCHES = SharedPatches(_patches)
 
 
 def _check_internals() -> bool:
@@ -144,10 +149,9 @@ def _check_internals() -> bool:
     return True
 
 
-def _wrap(owner: Any, name: str, wrapper: Callable[[Any], Any]) -> None:
-    _originals[owner, name] = vars(owner)[name]
+def _wrapped(owner: Any, name: str, wrapper: Callable[[Any], Any]) -> tuple[Any, str, Any]:
     # A recursive one would hide that the caller is compiled.
-    setattr(owner, name, torch.compiler.disable(wrapper(getattr(owner, name)), recursive=False))
+    return owner, name, torch.compiler.disable(wrapper(getattr(owner, name)), recursive=False)
 
 
 def _announced(name: str, collective: Callable[..., Any]) -> Callable[..., Any]:
@@ -155,22 +159,37 @@ def _announced(name: str, collective: Callable[..., Any]) -> Callable[..., Any]:
         if not _is_eager():
             return collective(group, *args, **kwargs)
         blocking = [each for each in (*args, *kwargs.values()) if getattr(each, "asyncOp", None) is False]
-        is_join = bool(blocking) and name == "allreduce" and _announce_join_round()
+        is_join = bool(blocking and _listeners) and name == "allreduce" and _announce_join_round()
         if group in own_groups or not (listener := _listener_of(group)):
-            return collective(group, *args, **kwargs)
+            return _launch_timed(collective, group, *args, **kwargs)
         blocks = bool(blocking) and not is_join
         if is_join:
             blocking[0].asyncOp = True  # dist.all_reduce still waits for the work
         if blocks and _is_first_of_its_call():
             listener.before_collective(JOIN_END if _caller_among(["_sync_final_model"]) else name, group)
         listener.launched += 1
-        work = collective(group, *args, **kwargs)
+        work = _launch_timed(collective, group, *args, **kwargs)
         is_lazy = "reduce_scatter" in name or "coalesced" in name  # over gloo, these complete only within their wait
         if not blocks and not is_lazy and work is not None:
             _before_wait[work] = listener, JOIN if is_join else name, listener.launched
         return work
 
     return announced
+
+
+def _launch_timed(collective: Callable[..., Any], group: Any, *args: Any, **kwargs: Any) -> Any:
+    """Launch a collective. If it is another's between the workers, its launch and its work's wait count as waits.
+
+    NCCL queues a blocking collective on the training's stream, and returns no work.
+    """
+    with WAITS.expecting_collectives() if group is dist.group.WORLD else nullcontext():
+        if group in own_groups or not (WAITS.recorder and WAITS.recorder.spans_workers(group)):
+            return collective(group, *args, **kwargs)
+        with WAITS.waiting_elsewhere():
+            work = collective(group, *args, **kwargs)
+    if work is not None:
+        _timed_works.add(work)
+    return work
 
 
 def _announced_group(create: Callable[..., Any]) -> Callable[..., Any]:
@@ -216,11 +235,14 @@ def _threaded(name: str, call: Callable[..., Any]) -> Callable[..., Any]:
 
 def _watched(wait: Callable[..., Any]) -> Callable[..., Any]:
     def watched(work: Any, *args: Any, **kwargs: Any) -> Any:
-        if _is_eager() and work in _before_wait and not (args or kwargs):  # an argument is the caller's own timeout
+        if not _is_eager():
+            return wait(work, *args, **kwargs)
+        if work in _before_wait and not (args or kwargs):  # an argument is the caller's own timeout
             listener, name, number = _before_wait.pop(work)
             if any(each is listener and thread == get_ident() for each, thread, _ in _listeners):
                 listener.before_wait(name, number, work)
-        return wait(work, *args, **kwargs)
+        with WAITS.waiting_elsewhere() if work in _timed_works else nullcontext():
+            return wait(work, *args, **kwargs)
 
     return watched
 

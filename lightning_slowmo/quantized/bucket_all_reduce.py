@@ -67,6 +67,7 @@ class BucketAllReduce:
         self._config, self._parameters, self.device = config, parameters, _device_of(parameters)
         self._all_reduce, self.residuals = QuantizedAllReduce(config, parameters), ResidualStore()
         self.workers = _find_workers(group, self.device, config, node)
+        self._ranks = dist.get_process_group_ranks(group)
         kind = ThreadedTransport if self.device.type == "cpu" else Transport
         self._transport = kind(group, self.workers, self.device)
         self._dtypes = {dtype.to_real() for p in parameters for dtype in (p.dtype, p.grad_dtype) if dtype}
@@ -80,7 +81,7 @@ class BucketAllReduce:
     def measure(self, split: TimeSplit) -> None:
         """Collective: time the passes, if there are several workers."""
         if len(self.workers) > 1:
-            self.timer = PassTimer(self._transport, max(map(len, self.workers)), split)
+            self.timer = PassTimer(self._transport, self._ranks, max(map(len, self.workers)), split)
 
     def choose(self, kinds: Mapping[str, bool], tables: Collection[Tensor], masked: Collection[Tensor]) -> None:
         """Take the precision for some kinds of optimizers, and check its kernels. This precedes the first pass."""
@@ -195,6 +196,8 @@ class BucketAllReduce:
         self.residuals.restart()
         self._held.clear()
         self._tables.close()
+        if self.timer:
+            self.timer.close()
         self._parameters, self.timer = [], None
         vars(self).pop("_words", None)
 

@@ -13,6 +13,7 @@ from torch.futures import Future
 from torch.nn import Module
 from torch.nn.parallel import DistributedDataParallel
 
+from lightning_slowmo.communication.wait_clock import WAITS
 from lightning_slowmo.costs.bucket_sizes import bucket_numel, gpu_bucket_limits
 from lightning_slowmo.profiling import labelled
 from lightning_slowmo.quantized.accumulation import AccumulationWatch
@@ -151,6 +152,8 @@ class QuantizedHook(TimedHook):
             self._choose()
             static_graph = getattr(self._model(), "static_graph", False)
             self._all_reduce.begin_pass(self.passes, passes_before_rebuild=2 if static_graph else 1)
+            if getattr(self._model(), "find_unused_parameters", False):
+                WAITS.expect_collective()  # of the used parameters, which DDP launches with the last bucket
             self.passes += 1
             self._count += 1
 

@@ -44,15 +44,19 @@ class Bucket:
     _flat: Tensor | None = None
     _future: Future[Tensor] | None = None
 
-    def launch(self) -> None:
-        """Collective: copy the gradients, with zeros for missing ones, and start the all-reduce of the copy."""
+    def launch(self, is_last: bool = True) -> None:
+        """Collective: copy the gradients, with zeros for missing ones, and start the all-reduce of the copy.
+
+        Args:
+            is_last: whether no further bucket of this one's all-reduce waits for its launch.
+        """
         if self.all_reduce is None and self.data_parallel is None:
             return
         self._flat = torch.cat([local_tensor(_gradient(p)).flatten() for p in self.parameters])
         if len(self._flat) and self.data_parallel is not None:
             dist.all_reduce(self._flat.div_(self.data_parallel.size()), group=self.data_parallel)
         if len(self._flat) and self.all_reduce:
-            self._future = self.all_reduce.launch(self.index, self.parameters, self._flat)
+            self._future = self.all_reduce.launch(self.index, self.parameters, self._flat, flush=is_last)
 
     def finish(self, used: Container[Tensor]) -> None:
         """Collective: wait for the means, and make them the gradients of the used parameters."""

@@ -26,6 +26,7 @@ from torch.nn import Module
 from lightning_slowmo.attributes import temporarily
 from lightning_slowmo.checks import check
 from lightning_slowmo.communication.layout import local_shard
+from lightning_slowmo.communication.wait_clock import WAITS
 from lightning_slowmo.quantized.advice import warn_if_mostly_vectors
 from lightning_slowmo.quantized.bucket_all_reduce import log_first_line
 from lightning_slowmo.quantized.fsdp_buckets import Bucket, Usage, make_buckets, parameters_by_unit
@@ -294,7 +295,7 @@ class QuantizedFSDPHook(TimedHook):
         bucket = self._waiting.popleft()
         self._sent |= {p: self._arrivals[p] for p in bucket.parameters}
         self._launched.add(bucket)
-        bucket.launch()
+        bucket.launch(is_last=all(later.all_reduce is not bucket.all_reduce for later in self._waiting))
 
     def _wait_for_gradients(self) -> None:
         """Make a GPU's current stream wait for the streams that have produced gradients."""
@@ -302,6 +303,7 @@ class QuantizedFSDPHook(TimedHook):
             torch.cuda.current_stream(stream.device).wait_stream(stream)
 
     @torch.no_grad()
+    @WAITS.expecting_collectives()  # the wait for the buckets covers theirs
     def _finish_pass(self) -> None:
         """Collective: complete the all-reduce at the end of a backward pass.
 

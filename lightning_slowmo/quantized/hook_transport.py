@@ -21,10 +21,11 @@ from torch import Tensor
 from torch.futures import Future
 
 from lightning_slowmo.communication.direct import receive_and_send
+from lightning_slowmo.communication.marks import Mark, Span
 from lightning_slowmo.communication.process_groups import TIMEOUT, SyncError, _backend_of, _new_all_to_all_subgroup
 from lightning_slowmo.communication.sockets import keep_connections_alive
 from lightning_slowmo.communication.transfer import start_thread_pool
-from lightning_slowmo.communication.wait_clock import Moment
+from lightning_slowmo.communication.user_collectives import own_groups
 from lightning_slowmo.quantized.all_reduce import Job
 from lightning_slowmo.quantized.pipeline import Pipeline, allows_overlap, hook_streams
 
@@ -32,8 +33,44 @@ TAGS = range(2**30, 2**31 - 1)
 """The tags of the hooks' messages, far above those that a user's own sends on the same group are likely to have."""
 
 
+@dataclass
+class Tail:
+    """The part of a pass on a CPU that follows the launch of its last bucket."""
+
+    start: Mark
+
+    def measure(self, end: Mark | None) -> tuple[float, float]:
+        """Return the seconds of waiting, and those of the last bucket's transfer, given when all have arrived."""
+        span = Span(self.start, end)
+        return span.idle, span.seconds
+
+
+@dataclass
+class TailOnGPU(Tail):
+    """The same on a GPU, where the last bucket's own kernels and their launches take time between its exchanges.
+
+    Attributes:
+        queue_end: the time at which the earlier buckets have left the link.
+        exchanges: the exchanges between the workers since the start.
+    """
+
+    queue_end: Mark
+    exchanges: list[Span] = field(default_factory=list)
+
+    def measure(self, end: Mark | None) -> tuple[float, float]:
+        """Count only the earlier buckets and the exchanges."""
+        transfer = sum(exchange.seconds for exchange in self.exchanges)
+        return Span(self.start, self.queue_end).seconds + transfer, transfer
+
+
 class CollectivePeers:
-    """The ranks of a process group, which exchange rows with its all-to-all; None stands for this process alone."""
+    """The ranks of a process group, which exchange rows with its all-to-all; None stands for this process alone.
+
+    Attributes:
+        timed: if it is a list, gets the time of each exchange on the current stream.
+    """
+
+    timed: list[Span] | None = None
 
     def __init__(self, group: Any) -> None:
         self.group = group
@@ -47,7 +84,14 @@ class CollectivePeers:
     def _uneven_all_to_all(self, rows: Tensor, senders: int) -> Tensor:
         """Collective: send rows to the first ranks, and receive one from each of the first ``senders``."""
         received = rows.new_empty((senders, *rows.shape[1:]))
-        self._exchange(rows, received)
+        if self.timed is None:
+            self._exchange(rows, received)
+        else:
+            rows = rows.contiguous()  # a kernel, which is not the link
+            stream = torch.cuda.current_stream(rows.device)
+            start = Mark(stream)
+            self._exchange(rows, received)
+            self.timed.append(Span(start, Mark(stream)))
         return received
 
     def _rows_per_rank(self, rows: Tensor) -> list[int]:
@@ -111,7 +155,7 @@ class Transport:
     lags = 1
     """Whether the jobs may still run when the next backward pass is launched."""
 
-    finished: Any = None
+    finished: Mark | None = None
 
     def __init__(self, group: Any, workers: Sequence[Sequence[int]], device: torch.device) -> None:
         self._shared, self.device = _shared.setdefault(group, _Shared()), device
@@ -125,6 +169,7 @@ class Transport:
                 node = _new_all_to_all_subgroup(workers, backend, timeout) if len(workers) < group.size() else None
                 columns = [*zip(*workers, strict=False)]  # as many as the smallest worker has ranks
                 self._shared.groups[key] = node, _new_all_to_all_subgroup(columns, backend, timeout)
+                own_groups.update(filter(None, self._shared.groups[key]))
             self._node, self._across = self._shared.groups[key]
         self._peers = CollectivePeers(self._node), CollectivePeers(self._across)
         self.worker = self._peers[1].rank
@@ -137,7 +182,8 @@ class Transport:
     def close(self) -> None:
         """Release the threads, if there are any. The groups stay, since other hooks share them."""
         self._abandon()
-        self.finished = None  # a forked loader's worker aborts if it garbage-collects a CUDA event
+        self.end_tail()
+        self.finished = None
 
     def launch(self, jobs: Sequence[Job], result: Tensor) -> Future[Tensor]:
         """Queue jobs on a side stream, after the current stream's work. Waiting for the future makes a stream wait.
@@ -172,14 +218,25 @@ class Transport:
             pipeline.flush()
         self._mark_end()
 
-    def mark(self, stream: torch.cuda.Stream | None = None) -> Any:
-        """Return a mark of the time at which a stream gets to this point; by default the current one."""
-        event = torch.cuda.Event(enable_timing=True)
-        event.record(stream or torch.cuda.current_stream(self.device))
-        return event
+    def mark(self) -> Mark:
+        """Return the time at which the training gets to this point."""
+        return Mark(torch.cuda.current_stream(self.device))
+
+    def begin_tail(self) -> Tail:
+        """Time the exchanges of the jobs that are launched from now on, until :meth:`end_tail`."""
+        of_node, of_link = hook_streams(self.device)
+        tail = TailOnGPU(self.mark(), queue_end=Mark(of_link if self._overlaps else of_node))
+        _, across = self._peers
+        across.timed = tail.exchanges
+        return tail
+
+    def end_tail(self) -> None:
+        """Time no further exchanges."""
+        _, across = self._peers
+        across.timed = None
 
     def _mark_end(self) -> None:
-        self.finished = self.mark(hook_streams(self.device)[0])
+        self.finished = Mark(hook_streams(self.device)[0])
 
     def _abandon(self) -> None:
         """Forget what remains of a backward pass that an error has ended. Its gather would overwrite new gradients."""
@@ -210,9 +267,13 @@ class ThreadedTransport(Transport):
         """Let the threads end after the jobs that are queued."""
         self._threads.shutdown(wait=False)
 
-    def mark(self, stream: torch.cuda.Stream | None = None) -> Moment:
+    def mark(self) -> Mark:
         """Return the time."""
-        return Moment.now()
+        return Mark()
+
+    def begin_tail(self) -> Tail:
+        """Return the tail that begins now."""
+        return Tail(self.mark())
 
     def _mark_end(self) -> None:
         """Leave that to the threads."""

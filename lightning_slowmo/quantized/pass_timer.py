@@ -1,15 +1,18 @@
 """Times the backward passes of a hook, and exchanges the durations between the processes.
 
-A pass waits from the launch of its last bucket until all buckets have arrived. A GPU's times are events, which are read
-some passes later. The durations of several passes are one small job of the transport, for which no pass waits.
+A pass waits from the launch of its last bucket until all buckets have arrived, except while it encodes and decodes
+them. Its interval begins with the end of the previous pass, and has the waits in other collectives since then. A GPU's
+times are read some passes later. The durations of several passes are one small job of the transport, for which no pass
+waits.
 """
 
 import socket
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -18,11 +21,14 @@ from torch import Tensor
 from torch.futures import Future
 
 from lightning_slowmo.communication.buckets import fetched
-from lightning_slowmo.communication.wait_clock import Moment
+from lightning_slowmo.communication.marks import Mark, Span
+from lightning_slowmo.communication.user_collectives import COLLECTIVE_PATCHES
+from lightning_slowmo.communication.wait_clock import WAITS, WaitRecorder, Waits
 from lightning_slowmo.quantized.all_reduce import Peers
-from lightning_slowmo.quantized.hook_transport import Transport
+from lightning_slowmo.quantized.ddp_waits import DDP_PATCHES
+from lightning_slowmo.quantized.hook_transport import Tail, Transport
 from lightning_slowmo.quantized.pipeline import Stages
-from lightning_slowmo.runtime.time_split import Interval, TimeSplit
+from lightning_slowmo.runtime.time_split import TIMES, Interval, TimeSplit
 
 FEW_PASSES, PASSES = 4, 10
 """The passes of one exchange, at first and later. Each exchange costs time, and passes after the last go unreported."""
@@ -30,17 +36,34 @@ FEW_PASSES, PASSES = 4, 10
 SHORT_RUN = 200
 """The number of passes until exchanges become rarer."""
 
-ROW = np.dtype([("computing", "f4", PASSES), ("in_flight", "f4", PASSES), ("rank", "i4"), ("host", "S60")])
+ROW = np.dtype([("times", TIMES, PASSES), ("rank", "i4"), ("host", "S60")])
 """One process's message, of a multiple of 16 bytes. NaN stands for a pass that has not been measured."""
 
 
 @dataclass
 class Pass:
-    """The marks of the transport at a pass's first and last launch and at its end, and what it has sent."""
+    """What is known of a pass.
 
-    first: Any = None
-    last: Any = None
-    end: Any = None
+    Attributes:
+        before: the waits in other collectives since the previous pass.
+        follows_pause: whether a validation or a checkpoint has run since then.
+        is_untimed: whether a collective has run since then whose wait is unknown.
+        is_shared: whether another model's pass has run since then.
+        first: the launch of its first bucket.
+        tail: what follows the launch of its last bucket.
+        end: the arrival of all buckets.
+        elements: the elements of all buckets.
+        of_last: the elements of the last bucket.
+        sent: its bytes.
+    """
+
+    before: Waits
+    follows_pause: bool
+    is_untimed: bool
+    is_shared: bool
+    first: Mark | None = None
+    tail: Tail | None = None
+    end: Mark | None = None
     elements: int = 0
     of_last: int = 0
     sent: int = 0
@@ -49,61 +72,120 @@ class Pass:
 class Exchange(NamedTuple):
     """This process's intervals, a function that returns all rows if it has peers, and the future of their exchange."""
 
-    intervals: Sequence[Interval]
+    intervals: Sequence[Interval | None]
     arrived: list[Callable[[], Tensor]]
     done: Future[Tensor]
 
 
 class PassTimer:
-    """Measures the passes of one transport."""
+    """Measures the passes of one transport, until :meth:`close`.
 
-    def __init__(self, transport: Transport, largest_node: int, split: TimeSplit) -> None:
-        self._transport, self._largest_node, self._split = transport, largest_node, split
+    Args:
+        transport: the hook's transport.
+        ranks: the global ranks of the hook's process group.
+        largest_node: the number of processes of the largest worker.
+        split: takes the results.
+    """
+
+    def __init__(self, transport: Transport, ranks: Collection[int], largest_node: int, split: TimeSplit) -> None:
+        self._transport = transport
+        self._largest_node = largest_node
+        self._split = split
+        self._recorder = WaitRecorder(transport.device, ranks)
         self._passes: deque[Pass] = deque()
-        self._previous_end: Any = None
-        self._sent = self._measured = 0
         self._exchanges: deque[Exchange] = deque()
+        self._previous_end: Mark | None = None
+        self._sent = self._measured = self._pauses = self._untimed = 0
+        self._patches = ExitStack()
+        self._patches.enter_context(COLLECTIVE_PATCHES.applied())
+        self._patches.enter_context(DDP_PATCHES.applied())
+
+    def close(self) -> None:
+        """Remove the patches, and drop the marks."""
+        self._patches.close()
+        self._recorder.close()
+        self._passes.clear()
+        self._previous_end = None
 
     def begin_pass(self) -> None:
         """Collective: close the previous pass, and exchange the oldest ones if that is due."""
         transport = self._transport
         if self._passes:
-            self._passes[-1].end, self._passes[-1].sent = transport.finished, transport.sent - self._sent
+            self._passes[-1].end = transport.finished
+            self._passes[-1].sent = transport.sent - self._sent
         self._sent = transport.sent
+        transport.end_tail()
         self.read(keep=transport.lags)
         count = FEW_PASSES if self._measured < SHORT_RUN else PASSES
         if len(self._passes) == count + FEW_PASSES * transport.lags:
-            own, in_flight = zip(*(self._measure(self._passes.popleft()) for _ in range(count)), strict=True)
-            row = np.array([(np.nan, np.nan, dist.get_rank(), socket.gethostname().encode())], ROW)
-            row["computing"][0, :count], row["in_flight"][0, :count] = [each.computing for each in own], in_flight
-            message, self._measured = torch.from_numpy(row.view(np.uint8)), self._measured + count
-            arrived: list[Callable[[], Tensor]] = []
-            done = transport.launch([partial(self._gather, message, arrived)], message)
-            self._exchanges.append(Exchange(own, arrived, done))
-        self._passes.append(Pass())
+            self._exchange([self._measure(self._passes.popleft()) for _ in range(count)])
+        self._passes.append(self._new_pass())
+
+    def _new_pass(self) -> Pass:
+        recorder, untimed = self._recorder, WAITS.untimed
+        new = Pass(
+            before=recorder.waits,
+            follows_pause=WAITS.pauses > self._pauses,
+            is_untimed=untimed > self._untimed,
+            is_shared=WAITS.recorder is not recorder,
+        )
+        self._pauses = WAITS.pauses
+        self._untimed = untimed
+        recorder.waits = Waits()
+        recorder.activate()
+        return new
 
     def before_launch(self, elements: int, may_be_last: bool) -> None:
-        """Note that a bucket is about to be launched. Only the first and the last need a mark."""
+        """Note that a bucket is about to be launched. Only the first and the last need marks."""
         current = self._passes[-1]
         current.elements += elements
-        if may_be_last or current.first is None:
-            current.last = self._transport.mark()
+        if may_be_last:
+            current.tail = self._transport.begin_tail()
             current.of_last = elements
-            current.first = current.first or current.last
+        if current.first is None:
+            current.first = current.tail.start if current.tail else self._transport.mark()
 
     def add_to_last(self, elements: int) -> None:
         """Note further elements that have been sent after the last bucket's launch."""
         self._passes[-1].elements += elements
         self._passes[-1].of_last += elements
 
-    def _measure(self, each: Pass) -> tuple[Interval, float]:
-        """Return a pass's interval and the seconds of its transfers; NaN if its marks do not tell."""
-        start, self._previous_end = self._previous_end, each.end
-        pairs = (start, each.end), (each.last, each.end), (each.first, each.end)
-        (seconds, _), (tail, waiting), (in_flight, _) = (_between(*pair) for pair in pairs)
+    def _measure(self, each: Pass) -> Interval | None:
+        """Return a pass's interval, which has NaN if its marks do not tell; None if it is not one of training."""
+        whole = Span(self._previous_end, each.end)
+        self._previous_end = each.end
+        if each.follows_pause or each.tail is None:
+            return None
+        waiting, last_transfer = each.tail.measure(each.end)
+        elsewhere = each.before.other.seconds
         # The buckets follow the backward pass over a fast link, whose rate then shows only in the last one.
-        in_flight = min(in_flight, tail * each.elements / max(each.of_last, 1))
-        return Interval(1, seconds - waiting, waiting, each.sent), in_flight
+        extrapolated = last_transfer * each.elements / max(each.of_last, 1)
+        return Interval(
+            steps=1,
+            computing=whole.seconds - waiting - elsewhere,
+            waiting=waiting + elsewhere,
+            sent=each.sent,
+            in_flight=min(Span(each.first, each.end).seconds, extrapolated),
+            elsewhere=elsewhere,
+            buffers=each.before.buffers,
+            untimed=int(each.is_untimed),
+            shared=int(each.is_shared),
+        )
+
+    def _exchange(self, intervals: Sequence[Interval | None]) -> None:
+        """Collective: launch the all-gather of the times of some passes."""
+        row = np.zeros(1, ROW)
+        row["rank"] = dist.get_rank()
+        row["host"] = socket.gethostname().encode()
+        row["times"]["computing"] = np.nan
+        for index, interval in enumerate(intervals):
+            if interval:
+                row["times"][0, index] = interval.times[0]
+        message = torch.from_numpy(row.view(np.uint8))
+        arrived: list[Callable[[], Tensor]] = []
+        done = self._transport.launch([partial(self._gather, message, arrived)], message)
+        self._exchanges.append(Exchange(intervals, arrived, done))
+        self._measured += len(intervals)
 
     def _gather(self, message: Tensor, arrived: list[Callable[[], Tensor]], node: Peers, across: Peers) -> Stages:
         """Collective: all-gather the rows within each node, and then between the nodes."""
@@ -125,15 +207,6 @@ class PassTimer:
                 rows = result().numpy().reshape(-1).view(ROW)
                 rows = rows[rows["host"] != b""]
                 self._split.places = [(row["rank"], row["host"].decode(errors="replace")) for row in rows]
-                for own, computing, in_flight in zip(intervals, rows["computing"].T, rows["in_flight"].T, strict=False):
-                    if np.isfinite(computing).all():
-                        self._split.add(own, computing, in_flight)
-
-
-def _between(start: Any, end: Any) -> tuple[float, float]:
-    """Return the seconds between two marks, and those of waiting; NaN if one is missing or has not been reached."""
-    if isinstance(start, Moment) and end:
-        return max(end.wall - start.wall, 0.0), end.idle_since(start)
-    if start and end and start.query() and end.query():
-        return (max(start.elapsed_time(end) / 1e3, 0.0),) * 2
-    return np.nan, np.nan
+                for own, times in zip(intervals, rows["times"].T, strict=False):
+                    if own and np.isfinite(times["computing"]).all():
+                        self._split.add(own, times)

@@ -37,16 +37,15 @@ class TimedHook(ResumableHook):
 
     def _measure(self, all_reduce: BucketAllReduce | None) -> None:
         """Collective: time the passes with this all-reduce from now on."""
+        if self._timed and self._timed.timer:
+            self._timed.timer.close()
         self._timed = all_reduce
         if all_reduce:
             all_reduce.measure(self._time_split)
 
     @property
     def _report(self) -> SyncReport:
-        report = self._time_split.added_to(self._volume)
-        if report.rank_wait_seconds is None or report.link_wait_seconds is None:
-            return report
-        return replace(report, seconds=report.rank_wait_seconds + report.link_wait_seconds)
+        return replace(self._time_split.added_to(self._volume), seconds=self._time_split.waited)
 
     def _explain_time(self) -> None:
         """Log where the time has gone, at the end of training."""

@@ -2,69 +2,146 @@
 
 Each process measures how long it has computed and waited in some interval, such as a step, and the processes exchange
 these durations. No clocks are compared. A process has waited for a slower rank for as long as the slowest one has
-computed longer, and for the link otherwise. All that is not a wait in this package counts as computing.
+computed longer, and for the link otherwise. Validations and checkpoints belong to no part, and neither does the wait
+for a rank that has taken longer over them.
 """
 
 import logging
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from operator import add
+from typing import Any
 
 import numpy as np
 from numpy import ndarray
 
-from lightning_slowmo.costs.advice import NEGLIGIBLE, Measured, Setting, advice
+from lightning_slowmo.costs.advice import FEWER_BYTES, NEGLIGIBLE, Measured, Setting, advice
 from lightning_slowmo.runtime.report import SyncReport
 
 log = logging.getLogger("lightning.pytorch.time_split")
 """A logger below Lightning's, so that a program which silences Lightning's banners can keep the explanation."""
 
 UNSETTLED_STEPS = 12
-"""The first steps, which compile and allocate. The explanation during a run leaves them out."""
+"""The first steps, which compile and allocate. The explanation during a run and all estimates leave them out."""
 
 FEWEST_STEPS, FEWEST_SECONDS = 24, 10.0
-"""What that explanation covers at least. Only a run of that many seconds gets advice."""
+"""What these cover at least."""
+
+TIMES = np.dtype({"names": ["computing", "in_flight", "paused"], "formats": ["f4"] * 3, "itemsize": 16})
+"""What a process sends of an interval. A control message carries these bytes as two float64 numbers."""
 
 
-class Interval(NamedTuple):
-    """One process's steps, its seconds of computing and of waiting, and the bytes that its worker has sent."""
+@dataclass(frozen=True)
+class Interval:
+    """A part of one process's run. Durations are in seconds.
+
+    Attributes:
+        steps: its optimizer steps, or a hook's passes.
+        computing: the time that is neither a wait nor a pause.
+        waiting: the time of all waits.
+        sent: the bytes that the process's worker has sent.
+        in_flight: the time for which these were in flight.
+        elsewhere: the part of ``waiting`` that was spent outside this package, which another setting would not save.
+        paused: the time of validations and checkpoints.
+        buffers: the bytes that DDP has broadcast.
+        untimed: the steps with a collective whose wait counts as computing, because it cannot be timed.
+        shared: the steps in which the waits for another model count as computing.
+    """
 
     steps: int = 0
     computing: float = 0.0
     waiting: float = 0.0
     sent: int = 0
+    in_flight: float = 0.0
+    elsewhere: float = 0.0
+    paused: float = 0.0
+    buffers: int = 0
+    untimed: int = 0
+    shared: int = 0
+
+    def __add__(self, other: Interval) -> Interval:
+        """Return the sum of two intervals."""
+        return Interval(*map(add, vars(self).values(), vars(other).values(), strict=True))
+
+    @property
+    def times(self) -> ndarray:
+        """An array of one record of :data:`TIMES`."""
+        times = np.zeros(1, TIMES)
+        times[0] = self.computing, self.in_flight, self.paused
+        return times
 
 
 @dataclass
 class Totals:
-    """The sums of some intervals: this process's, and by rank the seconds of computing and of transfers in flight."""
+    """The sums of some intervals.
 
-    own: Interval = Interval()  # noqa: RUF009
-    lag: float = 0.0  # by how much longer the slowest process of each interval has computed
+    Attributes:
+        own: this process's.
+        lag: by how much longer the slowest process of each interval has computed.
+        pause_lag: what the other processes' longer pauses have added to that.
+        computing: by rank, the seconds of computing.
+        in_flight: by rank, the seconds of transfers.
+        steps_behind: by rank, the steps in which it has computed clearly longer than the fastest.
+    """
+
+    own: Interval = Interval()
+    lag: float = 0.0
+    pause_lag: float = 0.0
     computing: ndarray | float = 0.0
     in_flight: ndarray | float = 0.0
+    steps_behind: ndarray | int = 0
 
-    def add(self, own: Interval, computing: ndarray, in_flight: ndarray) -> None:
-        """Add an interval."""
-        self.own = Interval._make(a + b for a, b in zip(self.own, own, strict=True))
-        self.lag += max(float(computing.max()) - own.computing, 0.0)
-        self.computing, self.in_flight = self.computing + computing, self.in_flight + in_flight
+    def add(self, own: Interval, times: ndarray) -> None:
+        """Add an interval, given each process's record of :data:`TIMES`."""
+        computing = times["computing"].astype(float)
+        slowest = float(computing.max())
+        lag = max(slowest - own.computing, 0.0)
+        self.own += own
+        self.lag += lag
+        self.pause_lag += max(float((computing + times["paused"]).max()) - own.computing - own.paused - lag, 0.0)
+        self.computing = self.computing + computing
+        self.in_flight = self.in_flight + times["in_flight"].astype(float)
+        self.steps_behind = self.steps_behind + own.steps * (computing - computing.min() > NEGLIGIBLE * slowest / 2)
+
+    @property
+    def waiting(self) -> float:
+        """The waits of the training steps."""
+        return max(self.own.waiting - self.pause_lag, 0.0)
 
     @property
     def seconds(self) -> float:
-        """The duration of the intervals."""
-        return self.own.computing + self.own.waiting
+        """The duration of the training steps."""
+        return self.own.computing + self.waiting
 
     @property
     def rank_wait(self) -> float:
         """The wait for slower ranks. An overlap may hide a lag, or move its wait into a later interval."""
-        return min(self.lag, self.own.waiting)
+        return min(self.lag, self.waiting)
+
+    @property
+    def link_wait(self) -> float:
+        """The rest of the waits."""
+        return self.waiting - self.rank_wait
+
+    @property
+    def for_own_bytes(self) -> float:
+        """The part of the wait for the link that another setting could shorten."""
+        return min(self.link_wait, self.own.waiting - self.own.elsewhere)
 
     @property
     def link_rate(self) -> float | None:
         """The bits per second of the process whose transfers were shortest, and so have least waited for others."""
         seconds = float(np.min(self.in_flight))
         return 8 * self.own.sent / seconds if seconds > 0 and self.own.sent else None
+
+    @property
+    def suffice(self) -> bool:
+        """Whether these are enough steps and seconds for an estimate."""
+        return self.own.steps >= FEWEST_STEPS and self.seconds >= FEWEST_SECONDS
+
+    def is_common(self, steps: int) -> bool:
+        """Return whether some steps are more than a few. DDP's start, for one, has collectives that are not timed."""
+        return steps > max(NEGLIGIBLE * self.own.steps, 2)
 
 
 class TimeSplit:
@@ -76,27 +153,40 @@ class TimeSplit:
     """
 
     def __init__(self, setting: Callable[[], Setting], logs: bool) -> None:
-        self._setting, self.logs = setting, logs
+        self._setting = setting
+        self.logs = logs
         self.places: Sequence[tuple[int, str]] = ()
         self._totals = Totals()
-        self._settled: Totals | None = Totals()  # None once it has been explained
+        self._settled = Totals()
+        self._has_explained = False
 
-    def add(self, own: Interval, computing: ndarray, in_flight: ndarray) -> None:
-        """Add an interval, given each process's seconds of computing and of transfers in flight."""
-        if self._settled and self._totals.own.steps >= UNSETTLED_STEPS:
-            self._settled.add(own, computing, in_flight)
-            if self._settled.own.steps >= FEWEST_STEPS and self._settled.seconds >= FEWEST_SECONDS:
-                self._log("So far", self._settled)
-                self._settled = None
-        self._totals.add(own, computing, in_flight)
+    def add(self, own: Interval, times: ndarray) -> None:
+        """Add an interval, given each process's record of :data:`TIMES`."""
+        if self._totals.own.steps >= UNSETTLED_STEPS:
+            self._settled.add(own, times)
+        self._totals.add(own, times)
+        if not self._has_explained and self._settled.suffice:
+            self._has_explained = True
+            self._log("So far", self._settled)
+
+    @property
+    def waited(self) -> float | None:
+        """The seconds of the waits that have been timed; None before the first interval."""
+        return self._totals.waiting if self._totals.seconds else None
 
     def added_to(self, report: SyncReport) -> SyncReport:
-        """Return a report with the parts of the time, if any has been measured."""
+        """Return a report with the parts of the time, or with None for those that are not known."""
         totals = self._totals
         if not totals.seconds:
             return report
-        waits = {"rank_wait_seconds": totals.rank_wait, "link_wait_seconds": totals.own.waiting - totals.rank_wait}
-        parts: dict[str, Any] = {"computing_seconds": totals.own.computing, **waits, "link_rate": totals.link_rate}
+        parts: dict[str, Any] = {
+            "computing_seconds": totals.own.computing,
+            "rank_wait_seconds": totals.rank_wait,
+            "link_wait_seconds": totals.link_wait,
+        }
+        if totals.is_common(totals.own.untimed):
+            parts = dict.fromkeys(parts)
+        parts["link_rate"] = totals.link_rate
         return SyncReport(**vars(report) | parts)  # replace() would read the drift from a GPU
 
     def explain(self) -> None:
@@ -113,17 +203,53 @@ class TimeSplit:
             log.warning("The time of this run cannot be explained, because of %r. Training is not affected.", error)
 
     def _describe(self, totals: Totals) -> str:
-        own, seconds, rate, computing = totals.own, totals.seconds, totals.link_rate, np.asarray(totals.computing)
-        link_wait = own.waiting - totals.rank_wait
-        shares = [f"{100 * part / seconds:.0f} %" for part in (own.computing, totals.rank_wait, link_wait)]
-        first = "this process has computed for {} of its time, and waited {} for other ranks and {} for the link"
-        first = first.format(*shares) + (f", which has reached {rate / 1e6:,.0f} Mbit/s." if rate else ".")
-        clauses = []
-        if (idle := np.ptp(computing) / seconds) > NEGLIGIBLE:
-            rank, host = self.places[int(computing.argmax())]
-            clauses.append(f"Rank {rank} on {host} is the slowest, and leaves the fastest idle for {100 * idle:.0f} %")
-        if rate and seconds >= FEWEST_SECONDS:
-            step = Measured((seconds - link_wait) / own.steps, seconds / own.steps, own.sent / own.steps, rate)
-            clauses.append(advice(self._setting(), step))
-        second = ". ".join(filter(None, clauses))
-        return f"{first} {second}." if second else first
+        if totals.is_common(totals.own.untimed):
+            return "this process cannot tell where its time goes: its steps have collectives that cannot be timed."
+        if totals.is_common(totals.own.shared):
+            return "this process cannot tell where its time goes: its steps also wait for another model."
+        computing, for_ranks, for_link = (
+            _share(part, totals) for part in (totals.own.computing, totals.rank_wait, totals.link_wait)
+        )
+        shares = (
+            f"this process has computed for {computing} of its time, and waited {for_ranks} for other ranks and "
+            f"{for_link} for the link"
+        )
+        if rate := totals.link_rate:
+            shares += f", which has reached {rate / 1e6:,.0f} Mbit/s"
+        return ". ".join(filter(None, [shares, self._slowest(totals), self._advice(totals)])) + "."
+
+    def _slowest(self, totals: Totals) -> str:
+        """Name a rank that is slow in most steps. Work that one rank does now and then, such as a save, names none."""
+        computing = np.asarray(totals.computing)
+        slowest, idle = int(computing.argmax()), float(np.ptp(computing))
+        if idle <= NEGLIGIBLE * totals.seconds or np.asarray(totals.steps_behind)[slowest] <= totals.own.steps / 2:
+            return ""
+        rank, host = self.places[slowest]
+        return f"Rank {rank} on {host} is the slowest, and leaves the fastest idle for {_share(idle, totals)}"
+
+    def _advice(self, totals: Totals) -> str:
+        own, seconds = totals.own, totals.seconds
+        if totals.link_wait > NEGLIGIBLE * seconds and own.sent <= FEWER_BYTES * (own.sent + own.buffers):
+            return (
+                f"DDP's broadcast of buffers is {100 * own.buffers / (own.sent + own.buffers):.0f} % of the bytes. "
+                "If the buffers are constant, or may differ between the ranks, pass forward_sync_buffers=False"
+            )
+        if totals.link_wait - totals.for_own_bytes > max(totals.for_own_bytes, NEGLIGIBLE * seconds):
+            return "Most of the wait for the link is in other collectives, such as those of sync_dist=True"
+        return self._estimate()
+
+    def _estimate(self) -> str:
+        settled, steps = self._settled, self._settled.own.steps
+        if not (settled.suffice and settled.link_rate):
+            return ""
+        step = Measured(
+            computing=(settled.seconds - settled.for_own_bytes) / steps,
+            seconds=settled.seconds / steps,
+            sent=settled.own.sent / steps,
+            bandwidth=settled.link_rate,
+        )
+        return advice(self._setting(), step)
+
+
+def _share(seconds: float, totals: Totals) -> str:
+    return f"{100 * seconds / totals.seconds:.0f} %"

@@ -257,6 +257,7 @@ class SlowMoCallback(LocalSteps):
         if self._hooked:
             if control.should_save or control.should_evaluate:  # an evaluation may lead to a checkpoint
                 self._hooked.compare_replicas()
+                self._hooked.load_averaged_model()
             return
         self.set_epoch(int(state.epoch or 0))  # over a stream, it is the new epoch's only after its first step
         if control.should_training_stop and state.global_step < state.max_steps and not self._is_exhausted:

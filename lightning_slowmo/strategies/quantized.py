@@ -17,6 +17,7 @@ from lightning_slowmo.algorithms.quantized import Quantized
 from lightning_slowmo.checkpoints.checkpoint_io import StreamsCheckpoints
 from lightning_slowmo.communication.byte_counts import all_reduce_bytes
 from lightning_slowmo.communication.interfaces import name_interface
+from lightning_slowmo.communication.wait_clock import WAITS
 from lightning_slowmo.costs.model import DDP_BUCKET
 from lightning_slowmo.engine.migrations.presets import OPTIMIZERS_KEY, QUANTIZED_KEY, quantized_settings
 from lightning_slowmo.quantized.all_reduce import PASSES_PER_STEP
@@ -146,6 +147,7 @@ class _QuantizedFit(EqualModels, LoadsFromFirstHost):
 
     def _resumable(self, checkpoint: dict[str, Any]) -> dict[str, Any]:
         """Add the settings to a checkpoint with optimizers, and continue as its resume will. All ranks call this."""
+        WAITS.note_pause()
         if "optimizer_states" not in checkpoint:
             return checkpoint
         if self._hook:
@@ -174,6 +176,12 @@ class _QuantizedFit(EqualModels, LoadsFromFirstHost):
         if self._hook:
             self._hook._optimizers.resume(self._saved_kinds)
             self._hook._choose(self.optimizers)
+
+    @override
+    def on_validation_start(self) -> None:
+        """Keep the validation out of the run's times."""
+        super().on_validation_start()
+        WAITS.note_pause()
 
     @override
     def pre_backward(self, closure_loss: Tensor) -> None:
@@ -355,6 +363,7 @@ class _SavedPasses(EqualModelsInALoop, lightning.fabric.strategies.Strategy):
     @override
     def save_checkpoint(self, path: Any, state: dict[str, Any], *args: Any, **kwargs: Any) -> None:
         """Save a state; if it has an optimizer, with the hooks' settings and numbers of backward passes."""
+        WAITS.note_pause()
         if any(isinstance(entry, Optimizer) for entry in state.values()):
             state = state | {PASSES_KEY: [hook.passes for hook in self.hooks], QUANTIZED_KEY: stored(self.algorithm)}
             state[OPTIMIZERS_KEY] = [dict(hook._optimizers.kinds) for hook in self.hooks]

@@ -15,6 +15,7 @@ from torch.nn.parallel import DistributedDataParallel
 from benchmarks.emulated_gpu.device import CARD
 from benchmarks.emulated_gpu.streams import PretendWithStreams, Stream
 from lightning_slowmo import register_quantized_hook
+from lightning_slowmo.communication.marks import Mark
 from lightning_slowmo.costs.bucket_sizes import PIECE, Share
 from lightning_slowmo.quantized import bucket_all_reduce, hook_transport, pass_timer, pipeline
 from lightning_slowmo.quantized.all_reduce import QuantizedAllReduce
@@ -112,7 +113,8 @@ def under_ddp(rank, mode, pipelined):
             stack.enter_context(patch.object(hook_transport, "Future", FutureWithoutStreams))
             stack.enter_context(patch.object(pipeline, "hook_streams", lambda _: (MagicMock(), MagicMock())))
             stack.enter_context(patch.multiple(torch.cuda, stream=nullcontext, current_stream=MagicMock()))
-            stack.enter_context(patch.multiple(hook_transport.Transport, mark=lambda _: None, _mark_end=MagicMock()))
+            stack.enter_context(patch.object(hook_transport, "hook_streams", pipeline.hook_streams))
+            stack.enter_context(patch.object(hook_transport, "Mark", lambda stream: Mark()))
         model = DistributedDataParallel(Net(mode), bucket_cap_mb=0.0005, **MODES[mode])
         register_quantized_hook(model, node=NODES[0][rank])
         optimizer = torch.optim.SGD(model.parameters(), 0.1)

@@ -32,13 +32,18 @@ def lines(monkeypatch):
     return lambda: [record.getMessage() for record in handler.buffer]
 
 
-def split_of(steps, link, rank=0, setting=lambda: SETTING):
+def split_of(steps, link, rank=0, setting=lambda: SETTING, paused=(0, 0), **more):
     """Return a rank's split after steps in which each rank computes for some seconds, and all then wait for a link."""
     split = TimeSplit(setting, logs=True)
     split.places = [(0, "first"), (8, "second")]
     for computing in map(np.array, steps):
-        waiting = computing.max() - computing + link
-        split.add(Interval(1, computing[rank], waiting[rank], 75_000_000), computing, waiting)
+        busy = computing + paused
+        waiting = busy.max() - busy + link
+        ranks = [
+            Interval(1, each, wait, 75_000_000, in_flight=wait, paused=pause, **more)
+            for each, wait, pause in zip(computing, waiting, paused, strict=True)
+        ]
+        split.add(ranks[rank], np.concatenate([interval.times for interval in ranks]))
     return split
 
 
@@ -66,11 +71,46 @@ def test_the_explanation_comes_once_without_the_first_steps_and_again_at_the_end
         "loss."
     )
     assert in_all.startswith("In all, this process has computed for 47 %")
+    assert in_all.endswith(so_far[so_far.index("With strategy") :])
+
+
+def test_work_that_one_rank_does_now_and_then_does_not_make_it_the_slowest(lines):
+    split_of([(1, 1)] * 9 + [(20, 1)], link=0).explain()
+    (line,) = lines()
+    assert "slowest" not in line
+
+
+def test_the_wait_for_a_longer_pause_belongs_to_no_part():
+    report = split_of([(1, 3)] * 10, link=6, paused=(0, 50)).added_to(SyncReport())
+    assert (report.computing_seconds, report.rank_wait_seconds, report.link_wait_seconds) == (10, 20, 60)
+
+
+@pytest.mark.parametrize(
+    ("more", "said"),
+    [
+        ({"buffers": 225_000_000}, "buffers is 75 % of the bytes"),
+        ({"buffers": 5_000_000}, 'strategy="lean"'),
+        ({"elsewhere": 5}, "in other collectives"),
+        ({"untimed": 1}, "collectives that cannot be timed"),
+        ({"shared": 1}, "another model"),
+    ],
+    ids=str,
+)
+def test_no_setting_is_advised_against_a_wait_that_it_would_not_shorten(lines, more, said):
+    split_of([(1, 1)] * 40, link=6, **more).explain()
+    _, line = lines()
+    assert said in line
+    assert line.count("strategy=") == said.count("strategy=")
+
+
+def test_the_estimated_gain_leaves_the_waits_in_other_collectives_as_they_are(lines):
+    split_of([(1, 1)] * 40, link=6, elsewhere=2.5).explain()
+    assert "an estimated 2.0 times as fast" in lines()[0]
 
 
 def test_a_failing_estimate_ends_no_run(lines):
-    split_of([(1, 1)] * 10, link=6, setting=lambda: 1 / 0).explain()
-    (line,) = lines()
+    split_of([(1, 1)] * 40, link=6, setting=lambda: 1 / 0).explain()
+    _, line = lines()
     assert "ZeroDivisionError" in line
 
 

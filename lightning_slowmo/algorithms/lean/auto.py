@@ -16,6 +16,7 @@ from lightning_slowmo.algorithms.lean.loop import LeanLoop
 from lightning_slowmo.algorithms.lean.schedule import PERIODS, Stage
 from lightning_slowmo.communication.buckets import local_tensor, wait_for
 from lightning_slowmo.communication.transfer import Transfer
+from lightning_slowmo.communication.wait_clock import WAITS
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.costs import period_tuner
 from lightning_slowmo.costs.period_tuner import SHORTEST, WINDOW, Timing
@@ -73,9 +74,12 @@ class AutoLeanLoop(LeanLoop):
 
     @contextmanager
     def _timed(self) -> Iterator[None]:
-        start, busy, waited, before = time.perf_counter(), self._busy, self._waited, self.workers.waited
+        """Count this context as a part of a sync. A nested one is not counted twice."""
+        busy = self._busy - time.perf_counter()
+        waited = self._waited - WAITS.blocked
         yield
-        self._busy, self._waited = busy + time.perf_counter() - start, waited + self.workers.waited - before
+        self._busy = busy + time.perf_counter()
+        self._waited = waited + WAITS.blocked
 
     def launch_deferred(self) -> None:
         """Launch the all-gather phases that the training thread runs, and count that as a part of the sync."""

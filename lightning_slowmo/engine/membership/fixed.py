@@ -47,6 +47,7 @@ from lightning_slowmo.engine.tensors.drift_sample import SHORT
 from lightning_slowmo.runtime.base import Runtime
 from lightning_slowmo.runtime.outer_loop import OuterLoop
 from lightning_slowmo.runtime.report import SyncReport, relative_drift
+from lightning_slowmo.runtime.time_split import TIMES
 
 
 def supports_weights(runtime: Runtime) -> bool:
@@ -362,6 +363,7 @@ class FixedMembership(Membership):
         self._in_flight, self._finite, self._divergence = [], launch_finite_check(()), None
 
     def _release(self) -> None:
+        self.timer.close()
         self._finite, self._drift_samples, self._description = launch_finite_check(()), {}, None
 
     def _announce_step(self, place: int) -> None:
@@ -425,7 +427,8 @@ class FixedMembership(Membership):
             "status": status,
             "counts": [count for r in replica.all_runtimes() for count in (r.steps, r.steps_since_sync, r.period)],
         }
-        interval, fields["times"] = self.timer.end_interval()
+        interval = self.timer.end_interval()
+        fields["times"] = interval.times.view(np.float64).tolist()
         fields |= self._more_fields(trigger)
         # Without a blocking sync the drift rides on the control message; its own would queue behind the all-reduce.
         samples, steps = {}, [runtime.steps for runtime in runtimes]
@@ -440,7 +443,7 @@ class FixedMembership(Membership):
         @cache
         def result() -> Gathered:
             self.has_missed_save |= "missed_save" in wait().anywhere
-            self.timer.split.add(interval, *wait()["times"].T)
+            self.timer.split.add(interval, np.ascontiguousarray(wait()["times"]).view(TIMES).ravel())
             while samples and "meeting" not in wait().anywhere:
                 index, sample = samples.popitem()
                 rows = wait()[f"sample {index}"]
@@ -471,6 +474,8 @@ class FixedMembership(Membership):
         if "barrier" in gathered.anywhere:  # timed callbacks broadcast at the end of a batch, so all must be in one
             self.agreed_requests.discard("clock")
         self.all_at_barrier = "barrier" in gathered.anywhere and not meeting and bool(gathered.flag("barrier").all())
+        if self.all_at_barrier:  # as before each validation and each checkpoint
+            self.timer.pause()
         self._lease.adapt_to(float(gathered["poll_duration"].max()))
         self._record_findings(gathered)
         if "nonfinite" in gathered.anywhere and self._divergence is None:

@@ -9,6 +9,7 @@ import torch.distributed as dist
 from torch.nn import Module
 
 from lightning_slowmo.algorithms.quantized import Quantized
+from lightning_slowmo.communication.wait_clock import WAITS
 from lightning_slowmo.engine.engine import Engine
 from lightning_slowmo.presets import configuration
 from lightning_slowmo.quantized.ddp_hook import QuantizedHook
@@ -28,7 +29,8 @@ class EqualModels:
 
     @contextmanager
     def consensus(self) -> Iterator[None]:
-        """Return a context that does nothing: all ranks have the same parameters after every step."""
+        """Return a context that changes nothing: all ranks have the same parameters after every step."""
+        WAITS.note_pause()
         yield
 
 
@@ -36,7 +38,8 @@ class EqualModelsInALoop(EqualModels):
     """The further calls of :class:`~lightning_slowmo.LocalSteps` that a custom loop makes."""
 
     def load_averaged_model(self) -> None:
-        """Do nothing: every rank has the averaged model."""
+        """Change nothing: every rank has the averaged model."""
+        WAITS.note_pause()
 
     def set_epoch(self, epoch: int) -> None:
         """Do nothing: the all-reduce has no schedule."""
