@@ -89,6 +89,7 @@ nav:
       - Get the data: recipes/data.md
       - Run recipes on a cluster: recipes/cluster.md
       - Use your own model and configurations: recipes/own-model.md
+      - Try your own method: recipes/own-method.md
   - Algorithms:
       - Overview: algorithms/index.md
       - The quantized all-reduce: algorithms/quantized.md

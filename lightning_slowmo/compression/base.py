@@ -43,7 +43,10 @@ class Compressor(ABC):
 
     @abstractmethod
     def _encode(self, x: Tensor, segments: Sequence[int], seed: int | None) -> Sequence[Tensor]:
-        """Return the parts of the payload; the caller converts them to the dtypes of the layout."""
+        """Return the parts of the payload; the caller converts them to the dtypes of the layout.
+
+        ``x`` must not be changed. A :attr:`stochastic` compressor draws from ``seed``, so that a resume is exact.
+        """
 
     @abstractmethod
     def _decode(self, parts: Sequence[Tensor], segments: Sequence[int]) -> Tensor:

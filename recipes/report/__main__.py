@@ -78,6 +78,8 @@ def main(arguments: Sequence[str] | None = None, made_by: str | None = None) -> 
         missing(f"{', '.join(unknown)}: no run has its final value. They have: {', '.join(final) or 'none'}.")
     also = tuple(name for name in a.also if name in final)
     problems = [replace(problem, also=also, paper=paper) for problem in problems]
+    if a.baseline is not None:
+        problems = with_baseline(problems, a.baseline)
     targets = [choose_target(problem, a.metric or curve_metric(problem), a.target, link) for problem in problems]
     if a.target is not None and not any(targets):
         missing("--target needs the curve of a metric that the runs logged during training: name one with --metric.")
@@ -108,6 +110,20 @@ def main(arguments: Sequence[str] | None = None, made_by: str | None = None) -> 
         text += f" To contribute these results, send {stored_rows.FILE}."
     encoding = sys.stdout.encoding or "utf-8"
     print(text.encode(encoding, "replace").decode(encoding))  # the locale may lack some characters
+
+
+def with_baseline(problems: Sequence[Problem], name: str) -> list[Problem]:
+    """Return the problems with the named row first. A table without it keeps its first row, which its header names.
+
+    Raises:
+        SystemExit: if no table has the row.
+    """
+    chosen = [problem.with_baseline(name) for problem in problems]
+    if not any(chosen):
+        names = [*dict.fromkeys(problem.name(group) for problem in problems for group in problem.groups)]
+        listed = ", ".join(map(repr, names[: search.MOST_ROWS])) + (", ..." if len(names) > search.MOST_ROWS else "")
+        sys.exit(f"--baseline {name!r} is no row of this report: choose from {listed}.")
+    return [own or problem for own, problem in zip(chosen, problems, strict=True)]
 
 
 def curve_metric(problem: Problem) -> str:
@@ -214,7 +230,7 @@ def _section(problem: Problem, network: Network | None, target: Target | None) -
     if by_base := summary.slowmo_table(problem):
         paragraphs.append(summary.as_markdown(by_base))
     lines = [*summary.slowmo_lines(problem), *summary.optimizer_lines(problem), *summary.order_lines(problem)]
-    lines += summary.time_lines(problem)
+    lines += [*summary.time_lines(problem), *summary.prediction_lines(problem, network)]
     paragraphs += _bullets([*summary._best_folders(problem), *lines, *summary._validation_lines(problem)])
     if target is not None:
         paragraphs += [summary.as_markdown(summary.target_table(problem, target)), summary.target_note(problem, target)]
@@ -227,7 +243,7 @@ def _excerpt(problem: Problem, network: Network | None, target: Target | None) -
     others = " The report's files have all rows." if len(problem.groups) > search.BEST_ROWS else ""
     note = escapes.markdown(summary._ranking_note(problem) + others)
     paragraphs = _with_heading(problem, note, summary.as_markdown(summary._ranking(problem, network)[:shown]))
-    paragraphs += _bullets([*summary.order_lines(problem), *summary._validation_lines(problem)])
+    paragraphs += _bullets(summary.search_lines(problem, network))
     if target is not None:
         costs = search.best_first(problem, summary.target_table(problem, target))
         paragraphs += [summary.as_markdown(costs[:shown]), summary.target_note(problem, target)]

@@ -66,7 +66,7 @@ def page(
     """
     parts = [f"<h1>{escape(title)}</h1>"]
     for (given, pictures), target in zip_longest(drawn, targets):
-        problem = _WithRoundedNames(given.groups, given.also, given.paper)
+        problem = _WithRoundedNames(given.groups, given.also, given.paper, given.is_first_chosen)
         record = problem.record
         parts.append(f"<h2>{escape(record.model)} on {escape(record.data)}</h2>")
         about = [summary._parameters(problem), *summary._precision(problem)]
@@ -107,7 +107,8 @@ def _results(
     parts = [_table([summary.head(problem, network), *summary.rows(problem, network)])]
     if by_base := summary.slowmo_table(problem):
         parts.append(_table(by_base))
-    lines_below = *summary.optimizer_lines(problem), *summary.order_lines(problem), *summary.time_lines(problem)
+    lines_below = [*summary.optimizer_lines(problem), *summary.order_lines(problem), *summary.time_lines(problem)]
+    lines_below += summary.prediction_lines(problem, network)
     parts.append(_list([*summary._best_folders(problem), *lines_below, *summary._validation_lines(problem)]))
     pairs = summary.slowmo_lines(problem)
     parts.append(_list(pairs) if len(pairs) <= MOST_LINES else _folded("With and without SlowMo", _list(pairs)))
@@ -124,7 +125,7 @@ def _search_results(
     parts = [
         f"<p>{escape(summary._ranking_note(problem))}</p>",
         _table(ranking[: 1 + search.BEST_ROWS]),
-        _list([*summary.order_lines(problem), *summary._validation_lines(problem)]),
+        _list(summary.search_lines(problem, network)),
         _plots(pictures),
     ]
     if len(problem.groups) > search.BEST_ROWS:

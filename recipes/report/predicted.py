@@ -4,7 +4,7 @@ from dataclasses import dataclass
 from functools import cache, partial
 from typing import Literal
 
-from lightning_slowmo.costs.model import TRAFFIC, costs_on, plan
+from lightning_slowmo.costs.model import TRAFFIC, costs_on, plan, seconds
 from recipes.report.runs import PAYLOAD, Group, Run
 from recipes.storage.record import Record
 
@@ -29,6 +29,10 @@ class Network:
         """The link's description in tables and plots."""
         return f"{self.bandwidth / 1e6:g} Mbit/s and {1e3 * self.latency:g} ms"
 
+    @property
+    def _link(self) -> tuple[float, float]:
+        return self.bandwidth, self.latency
+
     def seconds_per_step(self, group: Group, megabytes: float | None = None) -> float | None:
         """Return the cost model's step time, or None if it has no estimate.
 
@@ -39,11 +43,15 @@ class Network:
         record, step = group.record, self.step
         if step is None and is_simulated(record):
             step = group.average("ms_per_step") / 1e3 / record.workers
-        if step is None or record.label not in TRAFFIC or not (record.steps and record.parameters):
+        if step is None or not (record.steps and record.parameters):
             return None
         if megabytes is None:
             megabytes = (group.average("mb_sent") if group.payload_mb is None else group.payload_mb) / record.steps
-        link = self.bandwidth, self.latency, record.sync_every
+        if exchange := own_exchange(record):
+            return seconds(step, 1e6 * megabytes, *exchange, record.parameters, record.workers, *self._link)
+        if record.label not in TRAFFIC:
+            return None
+        link = *self._link, record.sync_every
         costs = None if self.step is None else costs_on(device_of(record), record.parameters, step=step)
         rows = plan(record.parameters, step, record.workers, *link, {record.label: 1e6 * megabytes}, costs=costs)
         return rows[record.label]["step"]
@@ -56,13 +64,21 @@ class Network:
         if (average := self.seconds_per_step(group)) is None:
             return {}
         per_step = cache(partial(self.seconds_per_step, group))  # most intervals have the same rate
-        found, start, sent, seconds = {}, -1, 0.0, 0.0
+        found, start, sent, total = {}, -1, 0.0, 0.0
         for step, row in sorted(run.history.items()):
             if PAYLOAD in row:
-                seconds += (step - start) * (per_step((row[PAYLOAD] - sent) / (step - start)) or 0)
+                total += (step - start) * (per_step((row[PAYLOAD] - sent) / (step - start)) or 0)
                 start, sent = step, row[PAYLOAD]
-            found[step] = seconds + (step - start) * average
+            found[step] = total + (step - start) * average
         return found
+
+
+def own_exchange(record: Record) -> tuple[float, float, float] | None:
+    """Return the messages, period and overlap of the user's own method; None for a preset, or if they are unknown."""
+    if record.label in TRAFFIC and not any(key.startswith("strategy.") for key in record.code or ()):
+        return None
+    messages, period, overlap = record.messages_per_sync, record.steps_per_sync, record.overlap_steps
+    return None if messages is None or period is None or overlap is None else (messages, period, overlap)
 
 
 def device_of(record: Record) -> Literal["cpu", "gpu"]:

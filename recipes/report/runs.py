@@ -6,7 +6,7 @@ import os
 import re
 import statistics
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
 from typing import Any
@@ -189,16 +189,31 @@ class Problem:
         groups: the groups, in table order.
         also: further metrics whose final values the table shows.
         paper: by row name, the figures of a paper's table of which these runs are a smaller version.
+        is_first_chosen: whether the user has chosen the first group as the baseline.
     """
 
     groups: tuple[Group, ...]
     also: tuple[str, ...] = ()
     paper: Mapping[str, float] = field(default_factory=dict, compare=False)
+    is_first_chosen: bool = False
 
     @property
     def record(self) -> Record:
         """One of the records, for the fields that all groups share."""
         return self.groups[0].record
+
+    @property
+    def has_baseline(self) -> bool:
+        """Whether the first group, with which the others are compared, is an all-reduce or the user's choice."""
+        return self.is_first_chosen or self.record.label in EVERY_STEP
+
+    def with_baseline(self, name: str) -> Problem | None:
+        """Return the problem with the row of this name in the first place; None if it has no such row."""
+        for group in self.groups:
+            if name in (self.name(group), self._label(group)):
+                others = (other for other in self.groups if other is not group)
+                return replace(self, groups=(group, *others), is_first_chosen=True)
+        return None
 
     @cached_property
     def _names(self) -> RowNames:

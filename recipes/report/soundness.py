@@ -44,7 +44,8 @@ def check_record(record: Record) -> None:
         _check_all(each.settings or {}, _SETTINGS | (_BATCH_SIZES if record.paper else {}))
     _check_all(record.paper or {}, _PAPER)
     _check_all(record.inventory or {}, dict.fromkeys(("training_images", "training_sentences"), int))
-    ranges = dict.fromkeys(_AMOUNTS, (0, LARGEST)) | {"workers": (1, MOST_WORKERS), "sync_every": (1, LARGEST)}
+    ranges = dict.fromkeys((*_AMOUNTS, "messages_per_sync", "overlap_steps"), (0, LARGEST))
+    ranges |= dict.fromkeys(("sync_every", "steps_per_sync"), (1, LARGEST)) | {"workers": (1, MOST_WORKERS)}
     for name, (low, high) in (ranges | {"finished": (0, 10**11)}).items():
         if (value := getattr(record, name)) is not None and not low <= value <= high:
             raise ValueError(f"{name} must be from {low} to {high:,}, got {value}")

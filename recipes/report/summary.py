@@ -19,7 +19,8 @@ from recipes.configuration.paper import _tuned
 from recipes.configuration.settings import PLACES as DATA_PATHS
 from recipes.report import code_identity, data_identity, escapes, parts, search
 from recipes.report.intervals import Difference, difference, half_interval, spread
-from recipes.report.predicted import Network, is_simulated
+from recipes.report.predicted import Network, is_simulated, own_exchange
+from recipes.report.row_names import stem
 from recipes.report.runs import EVERY_STEP, Group, Problem, Run, _tail, with_unit
 from recipes.report.target import Target
 
@@ -91,7 +92,7 @@ def rows(problem: Problem, network: Network | None = None) -> list[list[str]]:
 def _ranking(problem: Problem, network: Network | None = None) -> list[list[str]]:
     """Return the header and the rows with the best first. They are compared with the first only if it is a baseline."""
     table = search.best_first(problem, [head(problem, network), *rows(problem, network)])
-    if problem.record.label in EVERY_STEP or len(problem.groups) == 1:
+    if problem.has_baseline or len(problem.groups) == 1:
         return table
     return [[*line[:2], *line[3:]] for line in table]
 
@@ -169,6 +170,8 @@ def target_note(problem: Problem, target: Target) -> str:
     step = target.network.step
     if step is not None:
         time = f"assumes {1e3 * step:g} ms of computation per step, and adds that of the syncs"
+        if any(own_exchange(group.record) for group in problem.groups):
+            time += " only for presets"
     elif all(is_simulated(group.record) for group in problem.groups):
         time = "assumes the measured step time of one simulated worker"
     else:
@@ -366,6 +369,30 @@ def time_lines(problem: Problem) -> list[str]:
                 f"and {link} for the link."
             )
     return lines
+
+
+def prediction_lines(problem: Problem, network: Network | None) -> list[str]:
+    """Return a sentence on the strategies without a predicted time, and one on those whose prediction lacks a cost."""
+    if network is None:
+        return []
+    strategies: dict[str, dict[str, None]] = {}
+    for group in problem.groups:
+        record = group.record
+        if network.step is None and not is_simulated(record):
+            sentence = "The time of {} is predicted only with --step-ms, because the workers were not simulated."
+        elif network.seconds_per_step(group) is None:
+            sentence = "The time of {} is not predicted, because the records do not describe the syncs."
+        elif network.step is not None and own_exchange(record):
+            sentence = "The predicted time of {} follows from the counted bytes, and lacks the syncs' computation."
+        else:
+            continue
+        strategies.setdefault(sentence, {})[stem(group)] = None
+    return [sentence.format(", ".join(names)) for sentence, names in strategies.items()]
+
+
+def search_lines(problem: Problem, network: Network | None) -> list[str]:
+    """Return the sentences below the best rows of a search."""
+    return [*order_lines(problem), *prediction_lines(problem, network), *_validation_lines(problem)]
 
 
 def _validation_lines(problem: Problem) -> list[str]:

@@ -107,6 +107,10 @@ class Record:
             records, and if the fingerprint of a built-in module covers everything.
         code: digests of the user's code by config key, see :mod:`recipes.configuration.own_code`; None in older
             records.
+        steps_per_sync: the counted steps between two syncs. This and the next two are None in older records, for DDP
+            and its hook, and for sharded workers.
+        messages_per_sync: the sequential messages of a sync, as the algorithm states them.
+        overlap_steps: the steps that overlap with a sync, likewise.
     """
 
     experiment: str | None
@@ -143,6 +147,9 @@ class Record:
     data_fingerprint: str | None = None
     data_files: dict[str, list[str]] | None = None
     code: dict[str, str] | None = None
+    steps_per_sync: float | None = None
+    messages_per_sync: float | None = None
+    overlap_steps: float | None = None
 
     @property
     def first_seed(self) -> int:

@@ -140,6 +140,19 @@ class Progress(L.Callback):
             return self._earlier_megabytes + self._sent / 1e6
         return self._earlier_megabytes + self._gradient_megabytes(trainer)
 
+    def exchanges(self, trainer: L.Trainer) -> dict[str, float]:
+        """Return the fields of the record from which a report predicts the time of an algorithm that is no preset."""
+        strategy: Any = trainer.strategy
+        is_sharded = hasattr(type(strategy), "device_mesh")  # its bytes are those of one shard
+        if is_sharded or not isinstance(strategy, COUNTING_STRATEGIES):
+            return {}
+        syncs = strategy.report.count if strategy.report else 0
+        return {
+            "steps_per_sync": max(1.0, (trainer.global_step - self._first_step) / max(1, syncs)),
+            "messages_per_sync": strategy.algorithm.messages(self.workers)[0] if self.workers > 1 else 0,
+            "overlap_steps": strategy.algorithm.overlap_steps,
+        }
+
     def _gradient_megabytes(self, trainer: L.Trainer) -> float:
         """Return the megabytes that DDP's all-reduces, quantized or not, have sent since the start or the resume."""
         strategy: Any = trainer.strategy

@@ -282,6 +282,7 @@ def measure(trainer: L.Trainer) -> dict[str, Any]:
         "ms_per_step": round(1000 * progress.seconds / max(1, trainer.global_step), 3),
         "mb_sent": round(sent, 6),
         "payload_mb": round(payload, 6),
+        **progress.exchanges(trainer),
     }
 
 

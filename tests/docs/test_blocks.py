@@ -145,7 +145,9 @@ def session(tmp_path_factory: pytest.TempPathFactory) -> dict[Path, Path]:
             (folder / name).symlink_to(ROOT / name)
         for block in blocks_of(page):
             if "file" in block.wishes:
-                (folder / block.wishes["file"]).write_text(block.body)
+                file = folder / block.wishes["file"]
+                file.parent.mkdir(parents=True, exist_ok=True)
+                file.write_text(block.body)
     return folders
 
 

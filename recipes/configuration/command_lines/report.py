@@ -31,6 +31,7 @@ def make_parser() -> argparse.ArgumentParser:
     add("--metric", help="metric of the training curves (default: val/NAME for test/NAME, else val/nll or val/loss)")
     add("--target", type=float, help="value that this metric must reach (default: the best that all runs reach)")
     add("--also", action="append", default=[], metavar="METRIC", help="a column for another final metric; repeatable")
+    add("--baseline", metavar="ROW", help="name of the row with which the others are compared (default: the first)")
     add("--paper", metavar="TABLE", help="show SlowMo's gains next to those of a paper's rows of the same names")
     add("--bandwidth", type=bandwidth, help="bandwidth of each worker's link (default: 100mbit)")
     add("--latency", type=latency, default=2e-4, help="latency of a message (default: 0.2ms)")
