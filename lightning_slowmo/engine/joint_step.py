@@ -8,9 +8,12 @@ Algorithms that exchange gradients take no joint step. Their ranks cannot join a
 which they would have to if one rank alone ran a forward pass before it. APMSqueeze's sync would also undo later edits.
 """
 
-from torch.optim import Optimizer
+from collections.abc import Callable, Sequence
 
+from lightning_slowmo.engine.averaged_model import AveragedModel
 from lightning_slowmo.engine.replica import Replica
+from lightning_slowmo.engine.tensors.state import keeping_versions
+from lightning_slowmo.runtime.report import SyncReport
 
 FEW_OPTIMIZERS = 8
 """Up to this many each sync right after their step, because loops such as a GAN's use the result within the batch."""
@@ -19,30 +22,72 @@ FEW_OPTIMIZERS = 8
 class JointStep:
     """The steps that one worker has counted, and for which it has not yet looked whether a sync is due.
 
-    Attributes:
-        stepped: the indices of their runtimes.
+    The step of one of few optimizers is complete at once, so no joint step stays open after it.
     """
 
-    def __init__(self, replica: Replica) -> None:
-        self._replica, self.stepped = replica, set[int]()
+    def __init__(self, replica: Replica, averaged_model: AveragedModel) -> None:
+        self._replica = replica
+        self._averaged_model = averaged_model
+        self._stepped: set[int] = set()  # the indices of the runtimes
+        self._has_parts = False
 
-    def continues_with(self, optimizer: int | Optimizer | None) -> bool:
-        """Return whether an optimizer's step is a further part of a joint step. None stands for all optimizers."""
-        if optimizer is None or not self.stepped:
-            return False
-        return self.stepped.isdisjoint(self._replica.ownership.route(optimizer))
+    @property
+    def is_open(self) -> bool:
+        """Whether some optimizers have stepped, and their sync waits for further ones."""
+        return bool(self._stepped)
+
+    @property
+    def first(self) -> int:
+        """The lowest index of a runtime that has stepped in the open joint step."""
+        return min(self._stepped)
+
+    def has_room_for(self, route: Sequence[int]) -> bool:
+        """Return whether none of these runtimes has stepped yet, so that their step can be a further part."""
+        return self._stepped.isdisjoint(route)
+
+    def prepare(self) -> None:
+        """Look at the parameters of all optimizers, unless an earlier part has done that."""
+        if not self._stepped:
+            self._replica.ownership.warn_of_outside()
+            self._replica.ownership.notice_added_parameters()
+
+    def before_update(self, route: Sequence[int]) -> None:
+        """Record the edits of the weights: the first part those of the whole model, and a further part its own."""
+        replica = self._replica
+        if self._stepped:
+            for index in route:
+                replica.overwrites.sample_part("before", replica.runtimes[index].synced)
+        else:
+            self._averaged_model.end_switch()
+            replica.overwrites.before_update()
 
     def add(self, index: int) -> bool:
-        """Record a runtime's step, and return whether the joint step is complete. In lockstep, each step is one."""
-        replica, count = self._replica, len(self._replica.runtimes)
-        is_part = self.stepped or (count > FEW_OPTIMIZERS and not any(r.in_lockstep for r in replica.all_runtimes()))
-        self.stepped.add(index)
-        if is_part:
-            replica.overwrites.sample_part("after", replica.runtimes[index].synced)
-        return not is_part or len(self.stepped) == count
+        """Record a runtime's step, and return whether the joint step is complete."""
+        replica = self._replica
+        if not self._stepped:
+            self._has_parts = self._joins_steps()
+        self._stepped.add(index)
+        if not self._has_parts:
+            return True
+        replica.overwrites.sample_part("after", replica.runtimes[index].synced)
+        return len(self._stepped) == len(replica.runtimes)
 
-    def end(self) -> list[int]:
-        """Return the indices of the runtimes that have stepped, and forget them."""
-        stepped, self.stepped = sorted(self.stepped), set()
-        self._replica.overwrites.after_update()
-        return stepped
+    def _joins_steps(self) -> bool:
+        replica = self._replica
+        return len(replica.runtimes) > FEW_OPTIMIZERS and not any(r.in_lockstep for r in replica.all_runtimes())
+
+    def end(self, sync_if_due: Callable[[Sequence[int]], SyncReport | None]) -> SyncReport | None:
+        """End an open joint step, and return the result of a function of the runtimes that have stepped."""
+        if not self._stepped:
+            return None
+        replica = self._replica
+        stepped = sorted(self._stepped)
+        self._stepped.clear()
+        # Between the parts the user's code has run, which may have edited weights, or may be in a backward pass.
+        with keeping_versions(replica.module) if self._has_parts else replica.overwrites.without_edits():
+            replica.overwrites.after_update()
+            return sync_if_due(stepped)
+
+    def discard(self) -> None:
+        """Forget the steps without a sync, because another state is loaded."""
+        self._stepped.clear()

@@ -20,7 +20,7 @@ from torch import Tensor
 from torch.nn import Module
 from torch.optim import Optimizer
 
-from lightning_slowmo.algorithms.all_reduce import AveragedGradients, average_gradients, bind
+from lightning_slowmo.algorithms.all_reduce import AveragedGradients, bind
 from lightning_slowmo.algorithms.slowmo import SlowMoLoop
 from lightning_slowmo.communication.buckets import is_local
 from lightning_slowmo.communication.checksums import checksums
@@ -45,11 +45,16 @@ class Phase:
 class Ownership:
     """Assigns the parameters to runtimes, and the optimizers' steps with them. Constructing it is a collective.
 
+    Args:
+        module: the model.
+        optimizers: the optimizers that the loop has given.
+        workers: the workers that train together.
+        has_peers: whether other workers exist or may join. Without any, a local parameter needs no warning.
+
     Attributes:
         optimizers: the given optimizers, which checkpoints have.
         runtimes: one for each of them, once they are bound. The list is updated in place.
         with_master_copies: the model's parameters that are synced through a master copy.
-        with_gradients: parameters that are known to have had a gradient, whichever optimizer they belong to.
         first_values: a checksum of each parameter outside the model, until the workers have compared them.
     """
 
@@ -57,14 +62,19 @@ class Ownership:
     _senders: Workers
 
     def __init__(self, module: Module, optimizers: Sequence[Optimizer], workers: Workers, has_peers: bool) -> None:
-        self.module, self.optimizers, self.runtimes = module, [*optimizers], list[Runtime]()
-        self._workers, self._phases = workers, dict[int, Phase]()
-        self._routes = WeakKeyDictionary[Optimizer, list[int]]()
-        self._size = 0  # the number of parameters that the followed optimizers hold
+        self.module = module
+        self.optimizers = [*optimizers]
+        self.runtimes: list[Runtime] = []
+        self.with_master_copies: set[Tensor] = set()
+        self.first_values: dict[Tensor, str] = {}
+        self._workers = workers
+        self._phases: dict[int, Phase] = {}
+        self._routes = WeakKeyDictionary[Optimizer, list[int]]()  # of the optimizers that are assigned
         self._concerns = WeakKeyDictionary[Optimizer, bool]()
-        self._outside, self.with_master_copies, self.with_gradients = set[Tensor](), set[Tensor](), set[Tensor]()
-        self.first_values, self._may_warn = dict[Tensor, str](), has_peers and workers.rank == 0
-        self._to_warn_of = dict[Tensor, str]()  # those that start equal, with their names
+        self._size = 0  # the number of parameters that the followed optimizers hold
+        self._outside: set[Tensor] = set()
+        self._to_warn_of: dict[Tensor, str] = {}  # those outside that start equal, with their names
+        self._may_warn = has_peers and workers.rank == 0
         for p in module.parameters():
             vars(p).pop("_ddp_ignored", None)
         for tensor in ddp_ignored_tensors(module).values():
@@ -79,7 +89,8 @@ class Ownership:
         Raises:
             ValueError: if the algorithm does not support the optimizers.
         """
-        self._algorithm, self._senders = algorithm, workers
+        self._algorithm = algorithm
+        self._senders = workers
         self._routes.clear()
         self.runtimes.clear()
         for optimizer in self.optimizers:
@@ -116,7 +127,7 @@ class Ownership:
         for p in module.parameters():
             self._to_warn_of.pop(p, None)
 
-    def _warn_of_outside(self) -> None:
+    def warn_of_outside(self) -> None:
         """Warn once of those parameters. That waits for a step, because their module may be set up until then."""
         if self._to_warn_of and self._may_warn:
             self._may_warn = False
@@ -129,7 +140,8 @@ class Ownership:
 
     def _note_outside(self, optimizer: Optimizer) -> None:
         """Keep an optimizer's new parameters outside the model local. Without a model, its parameters are the model."""
-        inside, held = set(self.module.parameters()), (p for group in optimizer.param_groups for p in group["params"])
+        inside = set(self.module.parameters())
+        held = (p for group in optimizer.param_groups for p in group["params"])
         if inside and (new := [p for p in held if p not in inside and p not in self._outside]):
             self._outside.update(new)
             copied = master_copies(self.module, [*self.optimizers, optimizer])
@@ -149,54 +161,52 @@ class Ownership:
             self._concerns[optimizer] = not synced.isdisjoint(_held(optimizer))
         return self._concerns[optimizer]
 
-    def route(self, stepping: int | Optimizer) -> list[int]:
-        """Return the indices of the runtimes for which a step counts, and let those follow that it steps entirely.
+    def route(self, optimizer: Optimizer) -> list[int]:
+        """Return the indices of the runtimes for which an optimizer's step counts. The first one prepares the step."""
+        if route := self._routes.get(optimizer):
+            return route
+        held = _held(optimizer)
+        own = [index for index, given in enumerate(self.optimizers) if given is optimizer]
+        shared = [index for index, runtime in enumerate(self.runtimes) if not held.isdisjoint(_owned(runtime))]
+        return [*dict.fromkeys(own + shared)] or [0]
 
-        The first one prepares the step.
+    def assign(self, optimizer: Optimizer) -> list[Tensor]:
+        """Let the runtimes follow an optimizer that is about to step all of their parameters.
 
-        Args:
-            stepping: the optimizer that is about to step, or its index if it is a given one.
+        An optimizer stays assigned until a runtime follows another one, or parameters are added.
+
+        Returns:
+            The model's parameters that it brings along, which no runtime had; none if it was assigned already.
 
         Raises:
             ValueError: if the algorithm does not support this optimizer.
         """
-        optimizer = self.optimizers[stepping] if isinstance(stepping, int) else stepping
-        route = self._routes.get(optimizer)
-        if route is None:
-            route = self._routes[optimizer] = self._find_route(optimizer)
-        return route
+        if optimizer in self._routes:
+            return []
+        self._note_outside(optimizer)
+        held = _held(optimizer)
+        others = held.difference(map(id, self.with_master_copies), *map(_owned, self.runtimes))
+        unowned = [p for p in self.module.parameters() if id(p) in others and not is_local(p)] if others else []
+        route = self.route(optimizer)
+        for index in route:
+            runtime = self.runtimes[index]
+            if runtime.optimizer is optimizer:
+                continue
+            if _can_follow(runtime, held):
+                self._follow(index, optimizer)
+            else:
+                self._allow_sharing(runtime, held)
+        self._routes[optimizer] = route
+        return unowned
 
-    def before_step(self) -> None:
+    def notice_added_parameters(self) -> None:
         """Notice parameters that were added to an optimizer, while they have their first values."""
-        self._warn_of_outside()
         size = sum([len(group["params"]) for runtime in self.runtimes for group in runtime.optimizer.param_groups])
         if size != self._size:
             self._size = size
             self._routes.clear()
             for runtime in self.runtimes:
                 self._note_outside(runtime.optimizer)
-
-    def _find_route(self, optimizer: Optimizer) -> list[int]:
-        self._note_outside(optimizer)
-        held = _held(optimizer)
-        others = held.difference(map(id, self.with_master_copies), *map(_owned, self.runtimes))
-        unowned = [p for p in self.module.parameters() if id(p) in others and not is_local(p)] if others else []
-        self.with_gradients.update(p for p in unowned if p.grad is not None)
-        own = [index for index, given in enumerate(self.optimizers) if given is optimizer]
-        shared = [index for index, runtime in enumerate(self.runtimes) if not held.isdisjoint(_owned(runtime))]
-        route = [*dict.fromkeys(own + shared)] or [0]
-        for index in route:
-            runtime = self.runtimes[index]
-            if runtime.optimizer is optimizer:
-                continue
-            if held.issuperset(map(id, runtime.trained_parameters())) and (index in shared or not _owned(runtime)):
-                self._follow(index, optimizer)
-            else:
-                self._allow_sharing(runtime, held)
-        first = self.runtimes[route[0]]
-        if unowned and isinstance(first, AveragedGradients) and first.started:  # its exchange may be over
-            average_gradients(first.workers, optimizer)
-        return route
 
     def replace(self, index: int, optimizer: Optimizer) -> None:
         """Let an optimizer take the place of a given one, also in checkpoints."""
@@ -209,7 +219,8 @@ class Ownership:
         return next((index for index, given in enumerate(self.optimizers) if _held(given) == _held(optimizer)), None)
 
     def _follow(self, index: int, optimizer: Optimizer) -> None:
-        runtime, held, kind = self.runtimes[index], _held(optimizer), _kind(optimizer)
+        runtime = self.runtimes[index]
+        kind = _kind(optimizer)
         phase = self._phases.setdefault(index, Phase(_kind(runtime.optimizer), 0))
         if kind != phase.kind:
             # Slow momentum is in units of the learning rate. Optimizers that take turns share their mean rate.
@@ -224,7 +235,7 @@ class Ownership:
         for part in runtime.all_parts():
             part._restore_rates()
         taken = set().union(*(_owned(other) for other in self.runtimes if other is not runtime))
-        runtime.set_in_all_parts(optimizer=optimizer, excluded=held & taken)
+        runtime.set_in_all_parts(optimizer=optimizer, excluded=_held(optimizer) & taken)
         self._routes.clear()
 
     def _allow_sharing(self, runtime: Runtime, shared: set[int]) -> None:
@@ -281,6 +292,13 @@ def _owned(runtime: Runtime) -> set[int]:
     return _held(runtime.optimizer).difference(runtime.excluded)
 
 
+def _can_follow(runtime: Runtime, held: set[int]) -> bool:
+    """Return whether an optimizer with these ``id()`` steps all that a runtime trains, and is no stranger to it."""
+    owned = _owned(runtime)
+    return held.issuperset(map(id, runtime.trained_parameters())) and (not owned or not held.isdisjoint(owned))
+
+
 def _kind(optimizer: Optimizer) -> str:
     """Return what an algorithm's defaults depend on."""
-    return type(optimizer).__name__ + " with momentum" * has_sgd_momentum(optimizer)
+    name = type(optimizer).__name__
+    return f"{name} with momentum" if has_sgd_momentum(optimizer) else name

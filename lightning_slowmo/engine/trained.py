@@ -79,7 +79,10 @@ class TrainedParameters:
     """
 
     def __init__(self, ownership: Ownership, workers: Workers, freezing: Freezing) -> None:
-        self._ownership, self._workers, self._freezing = ownership, workers, freezing
+        self._ownership = ownership
+        self._workers = workers
+        self._freezing = freezing
+        self._with_gradients = set[Tensor]()  # the unowned parameters that this worker knows of
         self._agreed = set[Tensor]()  # the unowned parameters that all workers know of
         self._hooks: dict[Tensor, RemovableHandle] = {}
         self.release = finalize(self, _remove, self._hooks, self._hooks)
@@ -94,27 +97,35 @@ class TrainedParameters:
         return by_name((name, p) for name, p in named if not is_local(p) and has_plain_values(p))
 
     def unowned(self) -> dict[str, Tensor]:
-        """Return those of :meth:`others` that have had a gradient, and watch the rest for one."""
-        others, found = self.others(), self._ownership.with_gradients
-        found.intersection_update(others.values())
-        found.update(p for p in others.values() if p.requires_grad and p.grad is not None)
-        watched = {p for p in others.values() if p not in found}
+        """Return those of :meth:`others` that have had a gradient."""
+        return {name: p for name, p in self.others().items() if self._has_had_gradient(p)}
+
+    def _has_had_gradient(self, p: Tensor) -> bool:
+        return p in self._with_gradients or (p.requires_grad and p.grad is not None)
+
+    def watch_others(self) -> dict[str, Tensor]:
+        """Record which of :meth:`others` are :meth:`unowned`, and return them. Hook the rest for a first gradient."""
+        others = self.others()
+        unowned = {name: p for name, p in others.items() if self._has_had_gradient(p)}
+        self._with_gradients.clear()  # the hooks add to this very set
+        self._with_gradients.update(unowned.values())
+        watched = set(others.values()) - self._with_gradients
         _remove(self._hooks, self._hooks.keys() - watched)
         for p in watched.difference(self._hooks):
             if p.requires_grad and p.is_leaf and self.release.alive:  # a loop may clear a gradient before its step
-                self._hooks[p] = p.register_post_accumulate_grad_hook(found.add)
-        return {name: p for name, p in others.items() if p in found}
+                self._hooks[p] = p.register_post_accumulate_grad_hook(self._with_gradients.add)
+        return unowned
 
     def add(self, parameters: Iterable[Tensor]) -> None:
         """Record that parameters are trained although this worker has seen no gradient."""
-        self._ownership.with_gradients.update(parameters)
+        self._with_gradients.update(parameters)
 
     def has_changed(self, runtime: Runtime) -> bool:
         """Return whether this worker has evidence that a runtime's next sync must agree on."""
         restarts = runtime.steps_since_sync >= runtime.period or not runtime.communicates_every_step
         if restarts and (runtime.overwritten or runtime.externally_modified):
             return True
-        if self._ownership.first_values or not self._ownership.with_gradients <= self._agreed:
+        if self._ownership.first_values or not self._with_gradients <= self._agreed:
             return True
         if self._freezing.resting_in(runtime):
             return True
@@ -122,7 +133,7 @@ class TrainedParameters:
 
     def gather(self, runtimes: Sequence[Runtime]) -> Evidence:
         """Collective: return the evidence for the parameters of some runtimes, and for the unowned ones."""
-        names = {p: name for name, p in self.unowned().items()} | self._ownership.names()
+        names = {p: name for name, p in self.watch_others().items()} | self._ownership.names()
         own = [(runtime, p) for runtime in runtimes for p in runtime.own_parameters()]
         local = Evidence(
             held={p for _, p in own},
@@ -130,7 +141,7 @@ class TrainedParameters:
             stepped={p for runtime, p in own if id(p) in runtime.stepped},
             recent={p for runtime in runtimes if runtime.stepped for p in runtime.stepped_parameters()},
             overwritten={p for r in runtimes for p in r.overwritten or (r.synced if r.externally_modified else ())},
-            unowned=self._ownership.with_gradients,
+            unowned=self._with_gradients,
             resting={p for runtime in runtimes for p in self._freezing.resting_in(runtime)},
             toggled=self._freezing.toggled,
         )

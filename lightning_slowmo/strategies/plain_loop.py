@@ -247,7 +247,7 @@ class LocalSteps:
             return None
         if self._steps and self._steps.lags_within_worker:
             raise SyncError(JOIN_WITHIN_A_WORKER)
-        if self.engine.joint_step.continues_with(hooked.optimizer):
+        if self.engine.enter_joint_step(hooked.optimizer):
             self.engine.before_step(hooked.optimizer)
         else:
             self._pass_on_epoch()
@@ -255,6 +255,7 @@ class LocalSteps:
         closure = next((value for value in (*arguments[1:], *options.values()) if callable(value)), None)
         if closure is None or not self._exchanges_gradients:
             return self._after_backward(hooked, optimizer)
+        self.engine.before_step(hooked.optimizer)
         self.engine.before_update(hooked.optimizer)  # it may move the weights before it calls the closure
 
         def exchanging() -> Any:

@@ -109,6 +109,20 @@ def test_a_later_optimizer_of_other_parameters_is_synced(workers, case):
 
 
 @taking_turns(2)
+def test_asking_for_the_route_of_an_optimizer_neither_follows_it_nor_communicates(workers):
+    model = Regression().net
+    with local_steps(model, given := SGD(model[2].parameters(), 0.05), AllReduce(), workers) as loop:
+        take_steps(workers, model, given, 1)
+        later = SGD(model.parameters(), 0.05)
+        sent = loop.engine.workers.payload
+        assert loop.engine.replica.ownership.route(later) == [0]
+        assert loop.engine.runtimes[0].optimizer is given
+        assert loop.engine.workers.payload == sent
+        take_steps(workers, model, later, 1)
+        assert loop.engine.runtimes[0].optimizer is later
+
+
+@taking_turns(2)
 def test_a_later_optimizer_that_the_algorithm_does_not_support_is_refused(workers):
     model = Regression().net
     with pytest.raises(ValueError, match=r"APMSqueeze needs torch\.optim\.Adam"):  # noqa: SIM117

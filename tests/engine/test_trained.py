@@ -7,7 +7,7 @@ import torch
 from torch import nn
 from torch.optim import SGD, Adam
 
-from lightning_slowmo import APMSqueeze, Engine, Lean, LocalSGD, PostLocal, SketchedSGD, SlowMo, local_steps
+from lightning_slowmo import APMSqueeze, Engine, Lean, LocalSGD, PostLocal, SketchedSGD, SlowMo, Workers, local_steps
 from lightning_slowmo.presets import SIMULATED
 from tests.engine.small_loop import equal
 from tests.on_workers import simulate, taking_turns
@@ -197,3 +197,16 @@ def test_a_resume_remembers_a_gradient_from_before_the_adapter_was_frozen(worker
     for state in deepcopy((first[2].shared_state(), first[2].local_state())):
         resumed[2].load_state(state)
     assert train(*resumed, range(6, 12)) == train(*first, range(6, 12))
+
+
+def test_reading_the_state_hooks_no_parameter_and_records_no_gradient():
+    model = nn.Linear(4, 4)
+    model.bias.requires_grad_(False)
+    engine = Engine(LocalSGD(2), [SGD([model.weight])], Workers(), model)
+    model.bias.requires_grad_()
+    assert "unowned" not in engine.local_state()
+    assert not model.bias._post_accumulate_grad_hooks
+    model.bias.grad = torch.ones(4)
+    assert engine.local_state()["unowned"] == ["bias"]
+    model.bias.grad = None
+    assert not engine.replica.trained.unowned()

@@ -151,8 +151,8 @@ class StepHooks(HoldsEngines):
 
     def _end_joint_step(self) -> None:
         """Sync at the end of a batch in which some of many optimizers have not stepped."""
-        if stepped := self.engine.joint_step.stepped:
-            self._sync_with(self.engine.end_joint_step, min(stepped))
+        if self.engine.joint_step.is_open:
+            self._sync_with(self.engine.end_joint_step, self.engine.joint_step.first)
 
     def _sync_with(self, sync_if_due: Callable[[], SyncReport | None], index: int) -> None:
         engine = self.engine
