@@ -12,6 +12,7 @@ from torch.serialization import get_unsafe_globals_in_checkpoint, safe_globals
 
 import lightning_slowmo
 from lightning_slowmo import PRESETS, LocalSGD, QuantizedHook, Ramp, SlowMo, SyncReport
+from lightning_slowmo.engine.migrations.moved_modules import MOVED
 from lightning_slowmo.engine.migrations.pickles import main
 from lightning_slowmo.runtime.outer_loop import OuterLoop
 from tests.compat import runs
@@ -78,6 +79,15 @@ def test_a_program_that_imports_only_pickle_loads_old_and_new_reports():
 def test_pickle_finds_a_class_under_an_earlier_path(path):
     module, _, name = path.rpartition(".")
     assert pickle.loads(f"clightning_slowmo.{module}\n{name}\n.".encode()) is getattr(lightning_slowmo, name)
+
+
+@pytest.mark.parametrize("module", MOVED)
+def test_a_moved_module_has_its_pickled_names_and_no_other(module):
+    for name in MOVED[module].split():
+        assert pickle.loads(f"clightning_slowmo.{module}\n{name}\n.".encode()).__name__ == name
+    for name in ("temporarily", "Engine"):
+        with pytest.raises(AttributeError, match=name):
+            pickle.loads(f"clightning_slowmo.{module}\n{name}\n.".encode())
 
 
 def test_new_pickles_name_no_module_of_ours_and_the_safe_loader_reads_them():

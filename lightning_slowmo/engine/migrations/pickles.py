@@ -6,13 +6,15 @@ any code, so pass only files that you trust. The original is kept, with the furt
 
 import argparse
 import pickle
+import re
 from collections.abc import Sequence
 from contextlib import suppress
+from importlib import import_module
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-from lightning_slowmo.engine.migrations.moved_modules import PACKAGE, find
+from lightning_slowmo.engine.migrations.moved_modules import PACKAGE
 
 RETIRED_HOOKS = "BeforeLoading", "LoadHook", "ForwardHook"
 """The hooks that 0.5 and 0.6 have left on a model. They served an engine that is not in the file."""
@@ -40,8 +42,11 @@ class Unpickler(pickle.Unpickler):
             return RetiredHook
         with suppress(ModuleNotFoundError, AttributeError):
             return super().find_class(module, name)
-        with suppress(AttributeError):
-            return find(name)
+        if name in (package := import_module(PACKAGE.name)).__all__:
+            return getattr(package, name)
+        for file in sorted(PACKAGE.rglob("*.py")):  # importing them all would need the optional kernels
+            if re.search(rf"^(class|def) {re.escape(name)}\b", file.read_text(encoding="utf-8"), re.MULTILINE):
+                return getattr(import_module(".".join(file.relative_to(PACKAGE.parent).with_suffix("").parts)), name)
         raise pickle.UnpicklingError(f"This version has no {module}.{name}: export the weights with the one that has.")
 
 

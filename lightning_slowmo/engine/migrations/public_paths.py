@@ -15,14 +15,14 @@ from typing import Any
 
 import wrapt
 
-from lightning_slowmo.engine.migrations.moved_modules import PACKAGE, find
+from lightning_slowmo.engine.migrations.moved_modules import PACKAGE, pickled_object
 
 
 def _unpickle(name: str, state: dict[str, Any]) -> Any:
     """Return an object of a public dataclass, or a schedule's points. Pickles call this with these arguments."""
     if name == "Points":
-        return import_module("lightning_slowmo.runtime.schedules").Points(state)
-    kind: Any = find(name) if name in import_module(PACKAGE.name).__all__ else None
+        return pickled_object(name)(state)
+    kind: Any = pickled_object(name) if name in import_module(PACKAGE.name).__all__ else None
     if not hasattr(kind, "__dataclass_fields__"):
         raise UnpicklingError(f"{name} is no configuration or report of lightning-slowmo.")
     vars(restored := object.__new__(kind)).update(state)
