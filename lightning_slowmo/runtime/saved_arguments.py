@@ -4,7 +4,11 @@ import argparse
 import functools
 import inspect
 from collections.abc import Callable, Mapping
+from operator import attrgetter
+from types import ModuleType
 from typing import Any
+
+import wrapt
 
 from lightning_slowmo.runtime.signatures import signature
 
@@ -17,6 +21,18 @@ RETIRED_KEYS = {
     "workers_per_node": "processes_per_worker",
 }
 """Keys of saved files that are no arguments, each with the argument that takes its value, if it has an effect."""
+
+
+class SavedValue:
+    """The value of a retired key, as the parser has read it from a file. A program has no such value to pass."""
+
+    def __init__(self, value: Any) -> None:
+        self.value = value
+
+
+@wrapt.when_imported("jsonargparse.typing")
+def _register_saved_value(types: ModuleType) -> None:
+    types.register_type(SavedValue, serializer=attrgetter("value"))
 
 
 def with_keywords(constructor: Callable[..., None], types: Mapping[str, Any]) -> Callable[..., None]:
@@ -33,7 +49,7 @@ def with_keywords(constructor: Callable[..., None], types: Mapping[str, Any]) ->
 
 
 def reading_retired_keys[Class: type](*keys: str) -> Callable[[Class], Class]:
-    """Return a decorator by which a class takes some of the :data:`RETIRED_KEYS`."""
+    """Return a decorator by which a class takes some of the :data:`RETIRED_KEYS` from the parser alone."""
 
     def decorate(cls: Any) -> Any:
         original = cls.__init__
@@ -41,11 +57,17 @@ def reading_retired_keys[Class: type](*keys: str) -> Callable[[Class], Class]:
         @functools.wraps(original)
         def __init__(self: Any, *args: Any, **kwargs: Any) -> None:
             for key in keys:
-                if (value := kwargs.pop(key, None)) is not None and (argument := RETIRED_KEYS[key]):
-                    kwargs[argument] = value
+                if isinstance(kwargs.get(key), SavedValue | None):  # any other is an unexpected argument
+                    saved = kwargs.pop(key, None)
+                    if saved is not None and (argument := RETIRED_KEYS[key]):
+                        kwargs[argument] = saved.value
             original(self, *args, **kwargs)
 
-        cls.__init__ = with_keywords(__init__, dict.fromkeys(keys, Any))
+        def show_keys(_: ModuleType) -> None:
+            with_keywords(__init__, dict.fromkeys(keys, SavedValue | None))
+
+        cls.__init__ = __init__
+        wrapt.register_post_import_hook(show_keys, "jsonargparse")
         return cls
 
     return decorate

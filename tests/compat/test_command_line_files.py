@@ -1,13 +1,11 @@
 """The files that LightningCLI has saved with earlier versions give the same strategies."""
 
-from inspect import signature
 from pathlib import Path
 
 import pytest
 import yaml
-from torch.nn.parallel import DistributedDataParallel
 
-from lightning_slowmo import Lean, SlowMo
+from lightning_slowmo import Lean, SlowMo, SlowMoStrategy
 from lightning_slowmo.runtime.saved_arguments import RETIRED_KEYS
 from tests.strategies.command_line import cli
 
@@ -15,9 +13,6 @@ HERE = Path(__file__).parent
 
 STRATEGIES = (HERE / "cli_strategies_of_0.17.yaml").read_text()
 """What 0.17 has saved of each strategy of the Trainer, with ``Lean(sync_every=6)`` where it takes an algorithm."""
-
-OF_NEWER_TORCH = {"bucket_cap_mb_list", "batched_grad_copy", "forward_sync_buffers", "lazy_bucket_allocation"}
-"""The arguments of DDP that are in that file, and that an older torch would not have saved."""
 
 
 def reading(text, folder):
@@ -36,12 +31,23 @@ def test_a_whole_file_loads_with_the_value_of_a_renamed_key(file, tmp_path):
 @pytest.mark.parametrize("index", range(5))
 def test_each_strategy_of_0_17_loads(index, tmp_path):
     saved = yaml.safe_load(STRATEGIES.replace("as_far: null", "as_far: false"))[index]
-    for key in OF_NEWER_TORCH - signature(DistributedDataParallel).parameters.keys():
-        saved["init_args"].pop(key, None)
     strategy = reading(yaml.safe_dump({"trainer": {"strategy": saved}}), tmp_path).trainer.strategy
     assert f"lightning_slowmo.{type(strategy).__name__}" == saved["class_path"]
     if "algorithm" in saved["init_args"]:
         assert strategy.algorithm == Lean(sync_every=6, match_row_norms=False)
+
+
+def test_a_file_with_a_retired_key_is_saved_such_that_it_loads_again(tmp_path):
+    text = (HERE / "cli_of_0.17.yaml").read_text().replace("workers_per_node: null", "workers_per_node: all")
+    made = reading(text, tmp_path)
+    saved = made.parser.dump(made.config, skip_none=False)
+    assert reading(saved, tmp_path).trainer.strategy.options.processes_per_worker == "all"
+
+
+@pytest.mark.parametrize(("kind", "key"), [(Lean, "divided"), (Lean, "as_far"), (SlowMoStrategy, "workers_per_node")])
+def test_a_program_cannot_pass_a_retired_key(kind, key):
+    with pytest.raises(TypeError, match=f"unexpected .*{key}"):
+        kind(**{key: True})
 
 
 def test_retired_keys_are_not_saved():
