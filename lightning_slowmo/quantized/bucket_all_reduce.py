@@ -1,9 +1,7 @@
 """Launches the quantized all-reduce of each bucket of gradients, beside the backward pass of DDP or of FSDP2."""
 
-import warnings
 from collections.abc import Collection, Hashable, Mapping, Sequence
 from functools import partial
-from math import gcd
 from typing import Any, NamedTuple
 
 import torch
@@ -261,17 +259,11 @@ def _find_workers(group: Any, device: torch.device, config: QuantizedSettings, n
             f"this rank has {config}. Give all ranks the same: their rounding is independent nevertheless."
         )
     workers = [[rank for rank, other in enumerate(nodes) if other == own] for own in dict.fromkeys(nodes)]
-    single_ranks = [[rank] for rank in range(group.size())]
     if len(workers) in (1, group.size()):
-        return single_ranks
-    if group.size() == dist.get_world_size():
-        return workers
-    problem = (
-        "To reduce within each node, the hook creates process groups, which all processes of the job must do "
-        "together: let DDP use the default group, or pass node=rank to make each process a worker."
-    )
-    if gcd(*map(len, workers)) > 1:
-        raise ValueError(problem)
-    # Existing programs train with such nodes, so they are not refused.
-    warnings.warn(f"Each process sends its own messages between the nodes. {problem}", stacklevel=2)
-    return single_ranks
+        return [[rank] for rank in range(group.size())]
+    if group.size() != dist.get_world_size():
+        raise ValueError(
+            "To reduce within each node, the hook creates process groups, which all processes of the job must do "
+            "together: let DDP use the default group, or pass node=rank to make each process a worker."
+        )
+    return workers
