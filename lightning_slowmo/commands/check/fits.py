@@ -75,8 +75,7 @@ class Fits:
         """Collective: compare the ranks of a fit, and that fit with a resumed one. Return its weights."""
         with _folder(self.workers, parent) as folder:
             whole = self.fit(self.strategy(name), save_in=folder).weights()
-            checkpoint = _on_every_node(self.workers, self.job, folder / "epoch=0.ckpt")
-            resumed = self.fit(self.strategy(name), resume=checkpoint).weights()
+            resumed = self.fit(self.strategy(name), resume=folder / "epoch=0.ckpt").weights()
             like_first = torch.equal(whole, broadcast_object(self.workers, whole))
             findings = self.monitor.gather((like_first, torch.equal(resumed, whole)))
         for rank, (like_first, exact) in enumerate(findings):
@@ -229,12 +228,3 @@ def _folder(workers: Workers, parent: Path) -> Iterator[Path]:
         yield folder
     finally:
         shutil.rmtree(folder, ignore_errors=True)
-
-
-def _on_every_node(workers: Workers, job: Job, path: Path) -> Path:
-    """Collective: copy rank 0's file to the nodes that do not share its disk, and return the path."""
-    content = broadcast_object(workers, path.read_bytes() if job.rank == 0 else None)
-    if job.environment.local_rank() == 0 and not path.exists():
-        path.write_bytes(content)
-    workers.gather_objects(None)
-    return path
