@@ -311,7 +311,8 @@ def _change_of_workers(engine: Engine, shared: Mapping[str, Any]) -> str:
     """Describe how the workers differ from those that saved a checkpoint; return "" if they do not."""
     size, size_now = shared["processes_per_worker"], engine.processes_per_worker
     workers, workers_now = shared["workers"] // size, engine.workers.size
-    change = f"saved by {workers} worker{'s' * (workers != 1)} and is resumed by {workers_now}"
+    savers = "1 worker" if workers == 1 else f"{workers} workers"
+    change = f"saved by {savers} and is resumed by {workers_now}"
     if size != size_now:
         return f"{change}, and was saved with another processes_per_worker ({size}, now {size_now})"
     return change if workers != workers_now else ""

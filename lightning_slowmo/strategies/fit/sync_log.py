@@ -186,4 +186,5 @@ def describe(total: SyncReport, ddp_bytes: float, seconds: float, fragments: int
     share = ""
     if total.computing_seconds is None:  # otherwise a line of its own has the parts
         share = f"{min(100, 100 * (total.seconds or 0) / seconds):.0f} % of the time in syncs, "
-    return f"{total.count} sync{'s' * (total.count > 1)}{each}, {sent}, {share}largest drift {total.largest_drift:.2g}"
+    syncs = "1 sync" if total.count == 1 else f"{total.count} syncs"
+    return f"{syncs}{each}, {sent}, {share}largest drift {total.largest_drift:.2g}"
