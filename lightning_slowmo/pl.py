@@ -13,9 +13,9 @@ from lightning_slowmo.strategies.simulated import SimulatedMixin
 from lightning_slowmo.strategies.trainer import SlowMoMixin
 
 # ``lightning`` requires that package without a version, so pip leaves an old one in place when it upgrades Lightning.
-if TorchVersion(pytorch_lightning.__version__) < "2.6.0.dev0":
+if TorchVersion(pytorch_lightning.__version__) < "2.6.6.dev0":
     raise ImportError(
-        f"The strategies for pytorch_lightning need its version 2.6 or newer, but {pytorch_lightning.__version__} is "
+        f"The strategies for pytorch_lightning need its version 2.6.6 or newer, but {pytorch_lightning.__version__} is "
         "installed: run `pip install --upgrade pytorch-lightning`, or use lightning.Trainer."
     )
 

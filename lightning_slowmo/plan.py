@@ -14,6 +14,10 @@ import re
 from collections.abc import Iterable, Sequence
 from typing import Any, Literal
 
+lazy import torch
+lazy from tabulate import tabulate
+lazy from tqdm import tqdm
+
 from lightning_slowmo.costs.model import (
     _GPUS_PER_NODE,
     _INTERCONNECTS,
@@ -30,6 +34,12 @@ from lightning_slowmo.costs.model import (
     plan,
 )
 from lightning_slowmo.costs.quantities import bandwidth, count, duration, latency
+lazy from lightning_slowmo import compression, presets
+lazy from lightning_slowmo.commands import link, sync_cost
+lazy from lightning_slowmo.commands.plan_configuration import most_like, plan_of
+lazy from lightning_slowmo.communication.interfaces import name_interface
+lazy from lightning_slowmo.communication.workers import Workers
+lazy from lightning_slowmo.runtime import schedules
 
 LARGE = 1e10
 """Bytes of algorithm state above which the command suggests offloading."""
@@ -99,9 +109,6 @@ def written(text: str) -> Any:
     Raises:
         ValueError: if the text is neither a preset's name nor a call of this package's classes with literal arguments.
     """
-    from lightning_slowmo import compression, presets
-    from lightning_slowmo.runtime import schedules
-
     known = vars(compression) | vars(schedules) | vars(presets)
 
     def value(node: Any) -> Any:
@@ -125,8 +132,6 @@ def described(text: str) -> str:
 
 def own_device(wanted: str | None) -> str:
     """Return the device on which a process of torchrun measures: by default its GPU, if there is one."""
-    import torch
-
     if wanted == "gpu" and not torch.cuda.is_available():
         raise SystemExit("--measure finds no GPU: leave out --device gpu, or run it where you train.")
     return f"cuda:{os.environ['LOCAL_RANK']}" if wanted != "cpu" and torch.cuda.is_available() else "cpu"
@@ -134,12 +139,8 @@ def own_device(wanted: str | None) -> str:
 
 def measure_costs(names: Sequence[str], device: str) -> dict[str, Cost]:
     """Measure the cost of some presets or configurations on a device of this process."""
-    from tqdm import tqdm
-
-    from lightning_slowmo.commands.sync_cost import measure_cost
-
     progress = tqdm(dict.fromkeys(names), "timing the syncs", leave=False, disable=None)
-    return {name: measure_cost(written("allreduce" if name == "ddp" else name), device) for name in progress}
+    return {name: sync_cost.measure_cost(written("allreduce" if name == "ddp" else name), device) for name in progress}
 
 
 def measure(given: argparse.Namespace) -> int:
@@ -147,30 +148,23 @@ def measure(given: argparse.Namespace) -> int:
 
     ``given.background`` becomes the bandwidth and latency of transfers that overlap with training, which use gloo.
     """
-    import torch
-    from torch.distributed import destroy_process_group, init_process_group
-
-    from lightning_slowmo.commands.link import measure_link, slowest_time
-    from lightning_slowmo.communication.interfaces import name_interface
-    from lightning_slowmo.communication.workers import Workers
-
     device = own_device(getattr(given, "device", None))
     if device != "cpu":
         torch.cuda.set_device(device)  # for a step function's .cuda()
     name_interface()
-    init_process_group()
+    torch.distributed.init_process_group()
     workers = Workers.from_world(device=device)
     if given.function:
         factory = pkgutil.resolve_name(given.function)
         model, step = factory()
         given.params = given.params or sum(p.numel() for p in model.parameters() if p.requires_grad)
-        given.step = given.step or slowest_time(workers, step, device)
+        given.step = given.step or link.slowest_time(workers, step, device)
     stated = {name: value for name in ("bandwidth", "latency") if (value := getattr(given, name)) is not None}
-    given.bandwidth, given.latency = measure_link(workers, device)._replace(**stated)
-    given.background = measure_link(workers, device, background=True)._replace(**stated)._asdict()
+    given.bandwidth, given.latency = link.measure_link(workers, device)._replace(**stated)
+    given.background = link.measure_link(workers, device, background=True)._replace(**stated)._asdict()
     given.workers, rank = given.workers or workers.size, workers.rank
     workers.close()
-    destroy_process_group()
+    torch.distributed.destroy_process_group()
     return rank
 
 
@@ -236,8 +230,6 @@ def find_costs(given: argparse.Namespace, shown: Sequence[str]) -> tuple[dict[st
     costs = costs_on(kind, *model)
     if not given.measure and not given.algorithm:
         return costs, SOURCES[kind]
-    from lightning_slowmo.commands.plan_configuration import most_like
-
     if not given.measure:
         return costs | {own: costs[most_like(written(own))] for own in given.algorithm}, SOURCES[kind]
     device = own_device(given.device)
@@ -318,8 +310,6 @@ def _advice_to_shard(given: argparse.Namespace, inputs: dict[str, Any]) -> str:
 
 def _print_table(rows: dict[str, dict[str, float]], names: Iterable[str]) -> None:
     """Print the estimates of some rows."""
-    from tabulate import tabulate
-
     lines = []
     for name in names:
         step, first, sent, kept, peak = (rows[name][column] for column in ("step", "first", "sent", "kept", "peak"))
@@ -360,8 +350,6 @@ def main(arguments: Sequence[str] | None = None) -> None:
     codes = _advised_codes(name, rows, sharded)
     text = _advice_to_shard(given, inputs) + (_for_shards(name, text) if sharded else text)
     for own in given.algorithm:
-        from lightning_slowmo.commands.plan_configuration import plan_of
-
         path = in_background if written(own).overlap_steps >= 1 else of_process
         rows[own] = plan_of(written(own), **path, cost=costs[own], elementwise=bits == 4)
         first[own] = plan_of(written(own), **path, at_first=True, cost=costs[own], elementwise=bits == 4)

@@ -113,13 +113,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 
 @pytest.hookimpl(tryfirst=True)
-def pytest_runtest_setup(item: pytest.Item) -> None:
-    """Start the workers' fork server in the repository's root, before a test's fixtures can change the folder.
-
-    Python 3.11's server ignores its parent's ``sys.path`` when it preloads. In any other folder it finds the
-    ``benchmarks`` package that fairscale installs, and no worker that it forks can then import ours.
-    """
+def pytest_runtest_setup() -> None:
+    """Start the workers' fork server before a test's fixtures can change the environment that it inherits."""
     if "tests.harness" in sys.modules:
-        with pytest.MonkeyPatch.context() as patch:
-            patch.chdir(item.config.rootpath)
-            forkserver.ensure_running()
+        forkserver.ensure_running()

@@ -6,15 +6,13 @@
     assert card.waits == 0
 
 It finds what a first run on a real GPU would: tensors on two devices, a tensor on another GPU or on ``"cuda"`` without
-an index, generators of the wrong device, a GPU's tensors in NumPy, copies that torch 2.10's kernel gets wrong, and
-steps in which the host waits for the GPU. Matrix products round their inputs to TF32 if torch's precision setting
-allows that. It says nothing of speed or the order of summation; :mod:`benchmarks.emulated_gpu.streams` adds
-streams, and the tests add NCCL.
+an index, generators of the wrong device, a GPU's tensors in NumPy, and steps in which the host waits for the GPU.
+Matrix products round their inputs to TF32 if torch's precision setting allows that. It says nothing of speed or the
+order of summation; :mod:`benchmarks.emulated_gpu.streams` adds streams, and the tests add NCCL.
 """
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from copy import deepcopy
 from functools import cache
 from threading import current_thread
 from typing import Any
@@ -120,12 +118,6 @@ class OnCard(Tensor):
     def __reduce_ex__(self, protocol: Any) -> Any:  # what is saved can be loaded where there is no GPU
         return self.inner.__reduce_ex__(protocol)
 
-    def __deepcopy__(self, memo: dict[int, Any]) -> Tensor:  # older versions of torch would copy the "meta" storage
-        copy = self.detach().clone().requires_grad_(self.requires_grad)
-        vars(copy).update(deepcopy({name: value for name, value in vars(self).items() if name != "inner"}, memo))
-        copy.grad = deepcopy(self.grad, memo)
-        return copy
-
     def __repr__(self, **_: Any) -> str:
         return f"OnCard({self.inner!r})"
 
@@ -170,9 +162,6 @@ def check_destinations(function: Any, args: tuple, kwargs: dict[str, Any]) -> No
         return
     if function.overloadpacket not in COPIES and not all(isinstance(t, OnCard) for t in written):
         raise RuntimeError(f"Expected all tensors to be on the same device, but found {CARD} and cpu ({function})")
-    is_mixed = len({t.dtype for t in written if isinstance(t, OnCard)}) > 1
-    if function.overloadpacket is aten._foreach_copy_ and is_mixed and len({t.dtype for t in args[1]}) == 1:
-        raise RuntimeError(f"torch 2.10 writes every destination of {function} in the dtype of the first")
 
 
 def compute(function: Any, args: tuple, kwargs: dict[str, Any]) -> tuple[Any, bool]:

@@ -30,7 +30,6 @@ from lightning_slowmo.communication.buckets import (
     as_one_group,
     bucket_numel,
     buckets,
-    copy_each,
     local_tensor,
     pipeline,
     precise,
@@ -240,7 +239,7 @@ class PushSum(GossipRuntime):
         if bucket.tensors[0].dtype != z.tensors[0].dtype:
             z.add(self._step(bucket), 1 / w_i)
         elif w_i == 1:
-            copy_each(z.tensors, bucket.tensors)
+            torch._foreach_copy_(z.tensors, bucket.tensors)
         else:
             torch._foreach_lerp_(z.tensors, bucket.tensors, 1 / w_i)
 
@@ -252,7 +251,7 @@ class PushSum(GossipRuntime):
     def _adopt(self, bucket: Bucket, z: Bucket) -> None:
         """Make the result of a round the parameters and the z of :attr:`state`."""
         if z is not bucket:
-            copy_each(bucket.tensors, z.tensors)
+            torch._foreach_copy_(bucket.tensors, z.tensors)
         if self.keeps_z and not self._mixes_in_place(bucket):
             self.slow_bucket(bucket, "z").write(z.read())
 

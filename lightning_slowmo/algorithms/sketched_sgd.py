@@ -25,7 +25,7 @@ from torch.optim import SGD, Optimizer
 
 from lightning_slowmo.algorithms.all_reduce import GradientExchange, average_gradients
 from lightning_slowmo.checks import check, check_fraction, check_integer, check_number
-from lightning_slowmo.communication.buckets import Bucket, copy_each, wait_for
+from lightning_slowmo.communication.buckets import Bucket, wait_for
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.compression import seeded_generator
 from lightning_slowmo.compression.segments import joined
@@ -134,7 +134,7 @@ class SparseSGD(GradientExchange):
                 update = by(bucket, bucket.read())
             else:
                 update = by(bucket, bucket.read().div_(self.loss_scale)).mul(self.loss_scale)
-            copy_each(bucket.tensors, bucket.pieces(update))  # this bucket may have several dtypes
+            torch._foreach_copy_(bucket.tensors, bucket.pieces(update))  # this bucket may have several dtypes
 
     def momentum(self, bucket: Bucket, g: Tensor) -> Tensor:
         """Return u = momentum u + g."""
@@ -145,7 +145,7 @@ class SparseSGD(GradientExchange):
     def sync(self) -> None:
         """Commit the staged momentum and residual."""
         for buffer, x in self.staged:
-            copy_each(buffer.tensors, buffer.pieces(x))
+            torch._foreach_copy_(buffer.tensors, buffer.pieces(x))
         self.staged, self.steps_since_sync = [], 0
         self.syncs += 1
 

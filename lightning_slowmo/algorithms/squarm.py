@@ -22,7 +22,6 @@ from lightning_slowmo.communication.buckets import (
     Bucket,
     as_one_group,
     buckets,
-    copy_each,
     local_tensor,
     precise,
     trainable,
@@ -151,7 +150,7 @@ class CompressedGossip(GossipRuntime):
                 for j in sources():
                     q[j].add_to(Wh, w_i[j])
                 if self.gamma is None:
-                    copy_each(x.tensors, Wh.tensors)
+                    torch._foreach_copy_(x.tensors, Wh.tensors)
                 else:
                     kernels.add_difference(x, Wh, h, self.gamma)
         self._finish_sends(earlier_sends)

@@ -40,13 +40,6 @@ def preserving(tensors: Iterable[Tensor]) -> Iterator[None]:
         x.copy_(values)
 
 
-def copy_each(targets: Sequence[Tensor], sources: Sequence[Tensor]) -> None:
-    """Copy tensors with one call per dtype: on a GPU, torch 2.10 would write all targets in the dtype of the first."""
-    for dtype in dict.fromkeys(target.dtype for target in targets):
-        chosen = [index for index, target in enumerate(targets) if target.dtype == dtype]
-        torch._foreach_copy_([targets[index] for index in chosen], [sources[index] for index in chosen])
-
-
 def fetched(x: Tensor) -> Callable[[], Tensor]:
     """Launch a copy to the CPU. The returned function waits for it, but not for later work on the GPU."""
     if x.device.type != "cuda":
@@ -144,7 +137,12 @@ def shared_groups(optimizer: Optimizer, excluded: Collection[int] = ()) -> list[
 
 
 def trainable(optimizer: Optimizer, excluded: Collection[int] = ()) -> list[list[Tensor]]:
-    """Return the parameters of :func:`shared_groups` that require gradients now, on this rank."""
+    """Return the parameters of :func:`shared_groups` that require gradients now, on this rank.
+
+    Args:
+        optimizer: the inner optimizer.
+        excluded: ``id()`` of further parameters to leave out, such as those that another runtime syncs.
+    """
     return [[p for p in group if p.requires_grad] for group in shared_groups(optimizer, excluded)]
 
 

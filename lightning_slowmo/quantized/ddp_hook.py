@@ -25,7 +25,7 @@ from lightning_slowmo.runtime.model_tensors import embedding_tables
 from lightning_slowmo.runtime.report import SyncReport
 
 
-def quantized_all_reduce(hook, bucket):  # type: ignore[no-untyped-def]  # DDP refuses annotations that are strings
+def quantized_all_reduce(hook: QuantizedHook, bucket: dist.GradBucket) -> Future[Tensor]:
     """Launch the all-reduce of a bucket, and return its future."""
     with labelled("quantized_all_reduce"):
         return hook._launch(bucket)

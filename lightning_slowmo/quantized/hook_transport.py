@@ -320,7 +320,7 @@ def _disconnect(peers: CollectivePeers) -> None:
 
 
 def _timeout_of(group: Any, device: torch.device) -> timedelta:
-    """Return the timeout of a process group, or the default if this version of torch does not show it."""
-    with suppress(AttributeError, RuntimeError):
+    """Return the timeout of a process group, or the default if its backend has no options, as one in Python."""
+    with suppress(RuntimeError):
         return group._get_backend(device).options._timeout
     return TIMEOUT

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from lightning_slowmo.communication.buckets import Bucket, bucket_numel, copy_each, local_tensor, precise, rows_of
+from lightning_slowmo.communication.buckets import Bucket, bucket_numel, local_tensor, precise, rows_of
 from lightning_slowmo.communication.layout import WHOLE, Slices, consecutive, local_numel
 from lightning_slowmo.runtime.base import Runtime, learning_rates
 
@@ -41,7 +41,7 @@ def adopt_parameters(runtime: Runtime, slices: Slices) -> None:
     if not slices:
         return
     parameters = Bucket([*slices], slices=slices)
-    copy_each(runtime.slow_bucket(parameters, "anchor").tensors, parameters.tensors)
+    torch._foreach_copy_(runtime.slow_bucket(parameters, "anchor").tensors, parameters.tensors)
     for p in slices:
         runtime.state[p].pop("mean", None)
 
@@ -99,7 +99,8 @@ def _step(runtime: Runtime, outer: Optimizer, slices: Slices, momentum: float | 
         state = state if rows == WHOLE else {name: t[rows] for name, t in state.items()}
         outer.state[x0[p]] = state if x0[p] is anchors[p] else _moved(state, x0[p].device)
     outer.step()
-    copy_each([*x.values()], [*x0.values()])
+    if slices:
+        torch._foreach_copy_([*x.values()], [*x0.values()])
     for p, rows in slices.items():
         x0[p].grad = None
         _store(runtime.state[p], rows, outer.state[x0[p]])

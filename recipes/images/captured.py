@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from lightning_slowmo.communication.buckets import copy_each, preserving
+from lightning_slowmo.communication.buckets import preserving
 
 Objective = Callable[[Tensor, Tensor], Tensor]
 """A function from images and labels to a loss."""
@@ -179,7 +179,7 @@ class Capture:
         with torch.enable_grad(), torch.autocast(DEVICE, dtype=dtype, enabled=enabled, cache_enabled=False):
             loss = self._objective(self._images, self._labels)
         gradients = torch.autograd.grad(loss, self._parameters)
-        copy_each(self._gradients, [*map(_laid_out, gradients, self._parameters, strict=True)])
+        torch._foreach_copy_(self._gradients, [*map(_laid_out, gradients, self._parameters, strict=True)])
         self._loss.copy_(loss.detach())
 
     def replay(self, images: Tensor, labels: Tensor, ready: Any) -> Tensor:

@@ -12,7 +12,7 @@ import sys
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from hydra.core.hydra_config import HydraConfig
 from omegaconf import DictConfig, OmegaConf
@@ -23,9 +23,7 @@ from recipes.launching.child_processes import import_as_script, release_start_me
 from recipes.storage import trials  # noqa: F401  (the workers need its resolver to read a trial's hydra section)
 from recipes.tracking.logs import LOG
 from recipes.training.slurm import Requeued
-
-if TYPE_CHECKING:
-    from recipes.storage.record import Record
+lazy from recipes.storage.record import Record
 
 _server_variables: dict[str, str] = {}
 """The ``hydra.job.env_set`` under which the workers' fork server has started."""

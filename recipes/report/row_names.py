@@ -2,14 +2,12 @@
 
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from recipes.configuration.overrides import rounded
 from recipes.report import parts
 from recipes.storage.record import SWEPT
-
-if TYPE_CHECKING:
-    from recipes.report.runs import Group
+lazy from recipes.report.runs import Group
 
 SYMBOLS = {"sync_every": "τ", "slow_momentum": "β"}
 

@@ -53,7 +53,6 @@ def deterministic():
         (lambda gpu, cpu: gpu + torch.ones(2, device="cuda"), RuntimeError),
         (lambda gpu, cpu: gpu + cpu.to("cuda"), RuntimeError),
         (lambda gpu, cpu: gpu + gpu.to("cuda:0"), RuntimeError),
-        (lambda gpu, cpu: torch._foreach_copy_([gpu.bfloat16(), gpu], [gpu + 1, gpu + 2]), RuntimeError),
         (lambda gpu, cpu: cpu[gpu.long()], RuntimeError),
         (lambda gpu, cpu: gpu.uniform_(generator=torch.Generator()), RuntimeError),
         (lambda gpu, cpu: cpu.uniform_(generator=torch.Generator(CARD)), RuntimeError),

@@ -8,7 +8,7 @@ from lightning.pytorch.utilities.memory import is_oom_error
 from torch.utils._pytree import tree_leaves
 
 from benchmarks.emulated_gpu.device import CARD, Pretend
-from lightning_slowmo import DiLoCo, Engine, Lean, SlowMo, local_steps
+from lightning_slowmo import DiLoCo, Engine, Lean, SlowMo
 from tests.on_workers import simulate
 
 
@@ -69,27 +69,3 @@ def test_running_out_of_memory_in_a_sync_names_the_option_unless_it_is_set(offlo
         simulate(2, partial(train, algorithm=DiLoCo(2, outer_optimizer=Exhausting), offload=offload))
     assert str(raised.value).count('offload_slow_state="cpu"') == (0 if offload else 1)
     assert is_oom_error(raised.value)
-
-
-@pytest.mark.parametrize("algorithm", [SlowMo(sync_every=2), Lean(2), Lean(2, overlap=0)], ids=repr)
-def test_no_foreach_copy_has_targets_of_several_dtypes(algorithm, monkeypatch):
-    """The CUDA kernel of torch 2.10 would write all of them in the dtype of the first."""
-    copy, dtypes = torch._foreach_copy_, set()
-
-    def recording_copy(targets, sources):
-        dtypes.add(frozenset(target.dtype for target in targets))
-        copy(targets, sources)
-
-    def run(workers):
-        model = torch.nn.ParameterList(torch.ones(4, dtype=dtype) for dtype in kinds)
-        optimizer = torch.optim.SGD(model.parameters(), 0.1)
-        with local_steps(model, optimizer, algorithm, workers):
-            for _ in range(5):
-                for p in model:
-                    p.grad = torch.full_like(p, workers.rank)
-                optimizer.step()
-
-    kinds = torch.bfloat16, torch.float32, torch.float64
-    monkeypatch.setattr(torch, "_foreach_copy_", recording_copy)
-    simulate(2, run)
-    assert dtypes == {frozenset([dtype]) for dtype in kinds}

@@ -12,7 +12,7 @@ from torch.nn import Embedding, EmbeddingBag, Module, Parameter
 from torch.nn.modules.conv import _ConvNd
 
 from lightning_slowmo.attributes import temporarily
-from lightning_slowmo.communication.buckets import copy_each, fetched, local_tensor
+from lightning_slowmo.communication.buckets import fetched, local_tensor
 
 MAX_SAMPLE = 4096
 """The number of elements that are watched in a large parameter."""
@@ -54,7 +54,9 @@ class WeightOverwriteDetector:
         self._of_convolutions = {p for part in convolutions for p in part.parameters(recurse=False)}
         tables = (part for part in module.modules() if isinstance(part, Embedding | EmbeddingBag))
         self._renormalized = {table.weight for table in tables if table.max_norm is not None}
-        self._may_be_edited, self._merges_updates, self._merged_outer_step = True, False, False
+        self._may_be_edited = True
+        self._merges_updates = False
+        self._merged_outer_step = False
         self._compares_early = False
         self.reset(())
 
@@ -69,7 +71,8 @@ class WeightOverwriteDetector:
         self._watch([p for p in parameters if local_tensor(p).numel()])
 
     def _watch(self, parameters: list[Tensor]) -> None:
-        self._parameters, self._indices = parameters, {id(p): index for index, p in enumerate(parameters)}
+        self._parameters = parameters
+        self._indices = {id(p): index for index, p in enumerate(parameters)}
         self._layouts = [(x.shape, x.stride(), x.device, x.dtype) for x in map(local_tensor, parameters)]
         lengths = torch.tensor([len(view) for view in self._locate()], dtype=torch.long)
         self._owners = torch.repeat_interleave(lengths).to(self._layouts[0][2] if parameters else "cpu")
@@ -81,7 +84,9 @@ class WeightOverwriteDetector:
         self._comparisons: list[Callable[[], Tensor]] = []  # each waits for whether a further pair differs
         self._outer_step: list[Sample] = []  # four consecutive samples, with the last outer step in the middle
         self._largest_edit = self._edits = self._path = self._zeros = torch.zeros_like(self._owners).float()
-        self._previous_period, self._edited, self._quiet_periods = (self._path, [self._after]), False, 0
+        self._previous_period = self._path, [self._after]
+        self._edited = False
+        self._quiet_periods = 0
 
     def without_edits(self) -> AbstractContextManager[None]:
         """Take no sample before an update in this context, which follows an update and runs no code of the user."""
@@ -146,7 +151,8 @@ class WeightOverwriteDetector:
         if len(self._pending) > 1:
             distances = self._stack(self._pending).diff(dim=0).abs_()
             self._largest_edit = torch.maximum(self._largest_edit, distances[::2].amax(0))
-            self._edits, self._path = self._edits + distances[::2].sum(0), self._path + distances[1::2].sum(0)
+            self._edits = self._edits + distances[::2].sum(0)
+            self._path = self._path + distances[1::2].sum(0)
             self._pending = self._pending[-1:] * (2 - len(self._pending) % 2)
 
     def evaluate(self) -> None:
@@ -160,7 +166,8 @@ class WeightOverwriteDetector:
             self._accumulate()
             self._judge_edits()
             self._path = self._path + self._edits  # from now on they count as training, in case they recur
-            self._largest_edit, self._edits, self._edited = self._zeros, self._zeros, False
+            self._largest_edit = self._edits = self._zeros
+            self._edited = False
         if len(self._outer_step) == 4:
             self._after_outer_step, self._outer_step = self._outer_step[3], []
 
@@ -170,10 +177,12 @@ class WeightOverwriteDetector:
         path = torch.fmax(self._path, self._previous_path())
         edited = float(((self._edits > 0) & (path > 0)).sum() / (path > 0).sum())  # the fraction of trained elements
         loaded = edited > 0.9 and self._quiet_periods > 1
-        self._quiet_periods *= edited < 0.1
+        if not edited < 0.1:  # also if no element is trained, and the fraction is NaN
+            self._quiet_periods = 0
         outer_step = self._outer_step if len(self._outer_step) == 4 else [self._after] * 4
         start, previous, before, after, now = self._stack([self._after_outer_step, *outer_step])
-        stepped, others = (after != before) & (previous != start) & (previous != 0), self._edits - self._largest_edit
+        stepped = (after != before) & (previous != start) & (previous != 0)
+        others = self._edits - self._largest_edit
         rows = self._maxima([self._largest_edit, path, others, after.abs(), stepped, now != previous])
         for p, (edit, moved, other, size, outer, new) in zip(self._parameters, rows, strict=True):
             usual = 0.0 if loaded else inf if p in self._renormalized else 2 * moved + 1e-3 * size
@@ -201,11 +210,14 @@ class WeightOverwriteDetector:
             self.reverted = {parameters[name] for name in saved.get("reverted", ())}
             if len(saved["paths"][0]) == len(self._path):  # the sample of a convolution depends on its memory format
                 self._path, previous = (path.to(self._path.device, copy=True) for path in saved["paths"])
-                self._previous_period, self._quiet_periods = (previous, [self._after]), saved["quiet"]
+                self._previous_period = previous, [self._after]
+                self._quiet_periods = saved["quiet"]
 
     def next_period(self) -> None:
         """Start a period, after :meth:`evaluate` and an update. Changes before the previous one no longer count."""
-        self._previous_period, self._path, self._pending = (self._path, self._pending), self._zeros, [self._after]
+        self._previous_period = self._path, self._pending
+        self._path = self._zeros
+        self._pending = [self._after]
         self._quiet_periods += 1
 
     def watch(self, parameters: Iterable[Tensor]) -> None:
@@ -242,8 +254,9 @@ class WeightOverwriteDetector:
     def _last_sample_with(self, parts: dict[int, Tensor]) -> Sample:
         last = self._pending[-1]
         values = self._stack([last])[0] if isinstance(last, bytes) else last.clone()
-        pieces = values.split([*map(len, self._views)])
-        copy_each([pieces[index] for index in parts], [*parts.values()])
+        if parts:
+            pieces = values.split([*map(len, self._views)])
+            torch._foreach_copy_([pieces[index] for index in parts], [*parts.values()])
         return values.numpy().tobytes() if isinstance(last, bytes) else values
 
     def _read(self) -> Sample:

@@ -66,7 +66,7 @@ def options_of(wrapper: DistributedDataParallel, all_processes: bool) -> dict[st
 
 
 def syncs_buffers(options: Mapping[str, Any]) -> bool:
-    """Return whether DDP with these options broadcasts buffers during training. Newer torch has renamed the option."""
+    """Return whether DDP with these options broadcasts buffers during training. DDP has two names for the option."""
     flags = options.get("forward_sync_buffers"), options.get("broadcast_buffers")
     return next((flag for flag in flags if flag is not None), True)
 

@@ -1,6 +1,5 @@
 """With ``init_sync=False``, a start has the checks and the buffers that DDP's constructor would have given it."""
 
-import inspect
 import warnings
 from itertools import product
 
@@ -31,9 +30,12 @@ def in_one_worker(wrapper):
 
 STARTS = with_the_hook, with_local_steps, in_one_worker
 
-OPTIONS = [{}, {"broadcast_buffers": False}]
-if "forward_sync_buffers" in inspect.signature(DistributedDataParallel).parameters:
-    OPTIONS += [{"forward_sync_buffers": False}, {"forward_sync_buffers": False, "broadcast_buffers": False}]
+OPTIONS = [
+    {},
+    {"broadcast_buffers": False},
+    {"forward_sync_buffers": False},
+    {"forward_sync_buffers": False, "broadcast_buffers": False},
+]
 
 
 def model_of(rank):

@@ -21,26 +21,22 @@ from tests.strategies.models import Regression, data, numbers, trainer
 OF_TORCH = inspect.signature(DistributedDataParallel).parameters
 
 TUNING = {
-    name: value
-    for name, value in {
-        "find_unused_parameters": True,
-        "static_graph": True,
-        "gradient_as_bucket_view": True,
-        "bucket_cap_mb": 1,
-        "bucket_cap_mb_list": [1],
-        "skip_all_reduce_unused_params": True,
-        "batched_grad_copy": True,
-        "lazy_bucket_allocation": True,
-        "check_reduction": True,
-        "init_sync": False,
-        "output_device": 0,
-        "dim": 1,
-    }.items()
-    if name in OF_TORCH
+    "find_unused_parameters": True,
+    "static_graph": True,
+    "gradient_as_bucket_view": True,
+    "bucket_cap_mb": 1,
+    "bucket_cap_mb_list": [1],
+    "skip_all_reduce_unused_params": True,
+    "batched_grad_copy": True,
+    "lazy_bucket_allocation": True,
+    "check_reduction": True,
+    "init_sync": False,
+    "output_device": 0,
+    "dim": 1,
 }
-"""Options that only tune DDP's all-reduce, as far as this torch has them."""
+"""Options that only tune DDP's all-reduce."""
 
-BUFFERS = [{}, *({name: False} for name in ("broadcast_buffers", "forward_sync_buffers") if name in OF_TORCH)]
+BUFFERS = [{}, {"broadcast_buffers": False}, {"forward_sync_buffers": False}]
 
 REFUSED = {
     "ddp_comm_hook": "compressor=",

@@ -196,7 +196,6 @@ def shard_over_two_meshes(rank):
 
 
 @pytest.mark.processes
-@pytest.mark.skipif(not hasattr(_fsdp_common, "ShardPlacementResult"), reason="this torch has one mesh per module")
 def test_a_module_with_several_meshes_is_refused_by_name():
     run(2, shard_over_two_meshes)
 

@@ -319,7 +319,7 @@ def test_ranks_may_launch_an_asynchronous_collective_on_either_side_of_a_sync(wo
 
 @on_workers(2)
 def test_the_wait_for_every_kind_of_asynchronous_collective_ends_at_once(workers):
-    x, pair, scatter = torch.ones(1), torch.ones(2), getattr(dist, "reduce_scatter_single", dist.reduce_scatter_tensor)
+    x, pair = torch.ones(1), torch.ones(2)
 
     def train_batch(*_):
         for function, *arguments in (
@@ -330,7 +330,7 @@ def test_the_wait_for_every_kind_of_asynchronous_collective_ends_at_once(workers
             (dist.gather, x, None if workers.rank else [*pair.split(1)]),
             (dist.reduce, x, 0),
             (dist.scatter, x, None if workers.rank else [*pair.split(1)]),
-            (scatter, x, pair),
+            (dist.reduce_scatter_single, x, pair),
         ):
             start = time.monotonic()
             function(*arguments, async_op=True).wait()
