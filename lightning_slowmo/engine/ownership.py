@@ -170,7 +170,7 @@ class Ownership:
         shared = [index for index, runtime in enumerate(self.runtimes) if not held.isdisjoint(_owned(runtime))]
         return [*dict.fromkeys(own + shared)] or [0]
 
-    def assign(self, optimizer: Optimizer) -> list[Tensor]:
+    def assign(self, optimizer: Optimizer) -> Sequence[Tensor]:
         """Let the runtimes follow an optimizer that is about to step all of their parameters.
 
         An optimizer stays assigned until a runtime follows another one, or parameters are added.
