@@ -108,6 +108,27 @@ def against(*comparisons: str) -> str:
     return stamped(markdown(("row", "baseline", "test", "difference", "bytes ÷ baseline's"), lines, labels=2), shown)
 
 
+def dynamic_bits() -> str:
+    """Return DQ-SGD beside fixed bits and the all-reduce. The bits count the scales, too."""
+    rows, lines = load("papers/dq_sgd"), []
+    runs = sorted(grouped(rows, "settings").items(), key=lambda run: run[1][0]["payload_mb"])
+    _, exact = runs[-1]
+    for settings, own in runs:
+        given = dict(word.removeprefix("strategy.algorithm.").split("=") for word in settings.split())
+        if own is exact:
+            name, bits = "all-reduce", 32.0
+        else:
+            is_fixed = given["min_bits"] == given["max_bits"]
+            name = f"{given['min_bits']} fixed bits" if is_fixed else f"`dq_sgd`, contraction {given['contraction']}"
+            elements = own[0]["parameters"] * own[0]["steps"] * (own[0]["workers"] - 1)
+            bits = 8e6 * estimate(own, "payload_mb").mean / elements
+        accuracy = mean(own, "value", 2, interval=False), "" if own is exact else versus(own, exact, "value", 2)
+        loss = mean(own, "test/loss", 4, interval=False), "" if own is exact else versus(own, exact, "test/loss", 4)
+        lines.append((name, f"{bits:.2f}", *accuracy, *loss))
+    headings = "row", "bits per element", "test accuracy, %", "vs. all-reduce", "test loss", "vs. all-reduce"
+    return stamped(markdown(headings, lines), rows)
+
+
 def compressed_gossip() -> str:
     """Return each row's accuracies, loss and payload in ``squarm_scaled``."""
     runs, lines = grouped(_runs("squarm_scaled"), "strategy"), []
