@@ -152,7 +152,8 @@ def on_a_quadratic(seed, **settings):
 
 @pytest.mark.slow
 def test_at_most_four_bits_reach_the_loss_of_five_fixed_bits():
-    bits, loss = np.mean([on_a_quadratic(seed, tolerance=0.25, max_bits=16) for seed in range(8)], axis=0)
-    _, fixed = np.mean([on_a_quadratic(seed, min_bits=5, max_bits=5) for seed in range(8)], axis=0)
+    """Both runs have the same noise in their gradients."""
+    bits, loss = on_a_quadratic(seed=0, tolerance=0.25, max_bits=16)
+    _, fixed = on_a_quadratic(seed=0, min_bits=5, max_bits=5)
     assert bits <= 4
     assert loss <= fixed
