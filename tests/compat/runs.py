@@ -79,6 +79,7 @@ CASES = {
     "apmsqueeze in its warm-up": (preset("apmsqueeze", warmup_steps=9), "Adam"),
     "sketched_sgd": (preset("sketched_sgd", k=8, columns=8, uncompressed_below=4), "plain"),
     "sensed_sgd": (preset("sensed_sgd", measurements=0.5, sparsity=0.1, block=8, uncompressed_below=4), "plain"),
+    "dq_sgd": (preset("dq_sgd", contraction=0.8), "momentum"),
     # Beyond presets: what else a checkpoint may hold
     "errors of messages": (
         preset("qprsgd", sync_every=4, compressor=TopK(0.25), transport="two_shot", error_feedback=True),

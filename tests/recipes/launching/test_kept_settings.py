@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 import yaml
 from omegaconf import OmegaConf
+from packaging.version import Version
 
 from lightning_slowmo import __version__
 from recipes.configuration import tables
@@ -84,13 +85,13 @@ def rules_of_0_18(monkeypatch):
         monkeypatch.setattr(f"lightning_slowmo.algorithms.lean.{name}", value)
 
 
-FROZEN = [("0.7", "diloco"), *product(["0.17", "0.18", "0.19"], ["diloco", "lean"])]
+FROZEN = [("0.7", "diloco"), *product(["0.17", "0.18", "0.19", "0.20"], ["diloco", "lean"])]
 
 
 @pytest.mark.parametrize(("version", "row"), FROZEN)
 def test_a_frozen_run_ends_as_its_own_version_ended_it_under_other_defaults(version, row, tmp_path, edit_conf, request):
     """A change of what null or an absent key means fails here, until it is in ``migrations.EARLIER_DEFAULTS``."""
-    if version != "0.19":
+    if Version(version) < Version("0.19"):
         request.getfixturevalue("rules_of_0_18")
     extract(f"runs_of_{version}", tmp_path)
     run, whole = tmp_path / row / "interrupted", Record.read(tmp_path / row / "finished")
