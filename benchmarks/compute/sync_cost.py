@@ -19,6 +19,7 @@ from tqdm import tqdm
 
 from lightning_slowmo import Algorithm
 from lightning_slowmo.commands.sync_cost import WORKERS, Trial, measure_cost
+from lightning_slowmo.communication.workers import SimulatedWorkers, Workers
 from lightning_slowmo.kernels import SWITCH
 from lightning_slowmo.presets import SIMULATED
 
@@ -48,8 +49,10 @@ def passes(algorithm: Algorithm, width: int = 256) -> float:
     with patch.dict(os.environ, {SWITCH: "plain"}):
         trial, traffic = Trial(algorithm, width, "cpu"), Traffic()
     periods = 4  # some checks run in only a few syncs
-    for _ in range(periods):
-        trial.run_period(lambda: traffic)
+    # Simulated workers would add their tensors in place, where processes copy them into a bucket and back.
+    with patch.object(SimulatedWorkers, "_average_bucket", Workers._average_bucket):
+        for _ in range(periods):
+            trial.run_period(lambda: traffic)
     return traffic.bytes / (4 * trial.parameters * WORKERS * periods)
 
 
