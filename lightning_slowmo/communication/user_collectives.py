@@ -44,7 +44,7 @@ METHODS = (
     *("reduce_scatter", "_reduce_scatter_base", "reduce_scatter_single", "scatter"),
     *("alltoall", "alltoall_base", "all_to_all_single"),
 )
-"""The collectives of ``ProcessGroup``, under the names of all supported versions."""
+"""The collectives of ``ProcessGroup``, some under two names."""
 
 COMPOUND_CALLS = {
     *("all_gather_object", "gather_object", "broadcast_object_list", "scatter_object_list"),

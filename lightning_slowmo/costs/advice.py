@@ -4,7 +4,18 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
-from lightning_slowmo.costs.model import AT_FIRST, EXCHANGES, HOOKS, KEPT, PEAK, RECOMMENDED, TRAFFIC, costs_on, plan
+from lightning_slowmo.costs.model import (
+    AT_FIRST,
+    EXCHANGES,
+    HOOKS,
+    IN_BACKGROUND,
+    KEPT,
+    PEAK,
+    RECOMMENDED,
+    TRAFFIC,
+    costs_on,
+    plan,
+)
 
 NEGLIGIBLE = 0.1
 """A share of the time, or a gain, below which a run gives no advice."""
@@ -133,7 +144,8 @@ def _bytes_per_step(setting: Setting, choice: _Choice) -> float:
 def _estimate(setting: Setting, step: Measured, choice: _Choice) -> float:
     """Return the seconds of a step under another setting: its modelled step, scaled as the run's own has to be.
 
-    A setting with costlier syncs adds the difference. One with cheaper syncs is not assumed to compute less.
+    The model may err in how much of its transfers the run hides, as it does with gradient accumulation. So a setting
+    that overlaps in another way is not scaled, and keeps only the wait that the run's bytes cannot explain.
     """
     costs = costs_on(setting.device, setting.params, step=step.computing)
 
@@ -147,6 +159,9 @@ def _estimate(setting: Setting, step: Measured, choice: _Choice) -> float:
         return modelled(choice, step.computing, sent)
     own = _Choice(setting.name, setting.is_early)
     own_syncs = modelled(own, step.computing, 0.0) - step.computing
-    other_syncs = modelled(choice, step.computing, 0.0) - step.computing
-    scale = step.seconds / modelled(own, step.computing - own_syncs, step.sent)
-    return max(scale * modelled(choice, step.computing - min(own_syncs, other_syncs), sent), step.computing)
+    base = max(step.computing - own_syncs, step.computing / 2)  # the syncs' cost is an estimate
+    if (choice.name in IN_BACKGROUND) != (own.name in IN_BACKGROUND):
+        unexplained = step.seconds - step.computing - 8 * step.sent / step.bandwidth
+        return modelled(choice, base, sent) + max(unexplained, 0.0)
+    scale = step.seconds / modelled(own, base, step.sent)
+    return max(scale * modelled(choice, base, sent), modelled(choice, base, 0.0))

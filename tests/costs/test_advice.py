@@ -46,13 +46,20 @@ def test_the_most_accurate_of_the_fastest_settings_is_advised(changes, seconds, 
     assert found.startswith(expected) if expected else not found
 
 
-def test_a_setting_that_computes_less_is_not_charged_for_both():
-    run = replace(RUN, params=1_000_000, device="cpu", payloads={name: size / 135 for name, size in DENSE.items()})
-    assert "an estimated 2.2 times as fast" in advice(run, Measured(0.1, 0.216, 72e6 / 135, 25e6))
+@pytest.mark.parametrize(
+    ("params", "step", "gain"),
+    [(1.05e6, Measured(0.107, 0.375, 0.562e6, 15.5e6), 4.97), (11.2e6, Measured(0.45, 1.55, 5.97e6, 39e6), 5.34)],
+    ids=["dense", "resnet18"],
+)
+def test_the_estimate_is_near_a_gain_that_was_measured_on_a_cpu(params, step, gain):
+    """These runs of ``benchmarks.links.time_split`` hide none of their bytes, and compute less under ``lean``."""
+    payloads = {name: size * params / 135e6 for name, size in DENSE.items()}
+    found = advice(replace(RUN, params=int(params), device="cpu", payloads=payloads), step)
+    assert float(*re.findall(r'"lean", it would be an estimated ([\d.]+)', found)) == pytest.approx(gain, rel=0.1)
 
 
-def test_time_that_the_model_does_not_explain_is_not_promised_as_a_gain():
-    found = advice(RUN, Measured(computing=1.0, seconds=3.0, sent=72e6, bandwidth=1.2e9))  # which hides these bytes
+def test_time_that_the_bytes_do_not_explain_is_not_promised_as_a_gain():
+    found = advice(RUN, Measured(computing=1.0, seconds=3.0, sent=72e6, bandwidth=2.4e9))  # they take 0.24 s
     assert found.startswith("No other strategy is advised")
 
 

@@ -67,7 +67,7 @@ def test_the_explanation_comes_once_without_the_first_steps_and_again_at_the_end
     assert so_far == (
         "So far, this process has computed for 11 % of its time, and waited 22 % for other ranks and 67 % for the "
         "link, which has reached 100 Mbit/s. Rank 8 on second is the slowest, and leaves the fastest idle for 22 %. "
-        'With strategy="lean", it would be an estimated 2.4 times as fast, for 2.4 GB more memory and perhaps some '
+        'With strategy="lean", it would be an estimated 3.0 times as fast, for 2.4 GB more memory and perhaps some '
         "loss."
     )
     assert in_all.startswith("In all, this process has computed for 47 %")
