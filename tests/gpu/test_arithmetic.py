@@ -60,6 +60,8 @@ BRANCHES = {
     "quantized/fsdp_hook.py": "test_shards.py",
     "strategies/simulated.py": "tests/strategies/test_simulated.py: it only swaps the random number generators",
     "communication/transfer.py": "test_side_stream.py",
+    "communication/wait_clock.py": "test_time_split.py",
+    "engine/monitors/sync_timer.py": "test_time_split.py",
     "communication/workers.py": "test_engine.py, on a real GPU: NCCL moves bytes, and computes only sums",
 }
 """The modules that branch on the device, and where each branch is tested."""
