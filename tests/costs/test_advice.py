@@ -52,7 +52,7 @@ def test_the_most_accurate_of_the_fastest_settings_is_advised(changes, seconds, 
     ids=["dense", "resnet18"],
 )
 def test_the_estimate_is_near_a_gain_that_was_measured_on_a_cpu(params, step, gain):
-    """These runs of ``benchmarks.links.time_split`` hide none of their bytes, and compute less under ``lean``."""
+    """The gains are from ``benchmarks.links.time_split``, and the steps approximate its runs, which hide no bytes."""
     payloads = {name: size * params / 135e6 for name, size in DENSE.items()}
     found = advice(replace(RUN, params=int(params), device="cpu", payloads=payloads), step)
     assert float(*re.findall(r'"lean", it would be an estimated ([\d.]+)', found)) == pytest.approx(gain, rel=0.1)
