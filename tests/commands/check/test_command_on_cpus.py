@@ -169,7 +169,11 @@ def test_quantized_fsdp_passes_on_two_nodes(tmp_path):
 
 def zeroing_the_buckets_of_rank_3(rank):
     launch = BucketAllReduce.launch
-    return rank == 3 and patch.object(BucketAllReduce, "launch", lambda *given: launch(*given[:-1], given[-1].zero_()))
+
+    def launch_zeros(all_reduce, index, parameters, gradients, **options):
+        return launch(all_reduce, index, parameters, gradients.zero_(), **options)
+
+    return rank == 3 and patch.object(BucketAllReduce, "launch", launch_zeros)
 
 
 @pytest.mark.slow
