@@ -123,6 +123,22 @@ def note(text: str, folder: str | Path) -> None:
 
 
 @contextmanager
+def noted(logger: logging.Logger, folder: str | Path) -> Iterator[None]:
+    """In a table, append a logger's messages only to the run's log, as :func:`note` does."""
+
+    def is_shown(record: logging.LogRecord) -> bool:
+        if in_table():
+            append(Path(folder, LOG), record.getMessage())
+        return not in_table()
+
+    logger.addFilter(is_shown)
+    try:
+        yield
+    finally:
+        logger.removeFilter(is_shown)
+
+
+@contextmanager
 def logged(folder: str | Path) -> Iterator[None]:
     """Copy stdout, stderr and the traceback of an uncaught exception to the log in a run's folder."""
     path = Path(folder, LOG)

@@ -31,7 +31,7 @@ from recipes.storage.lock import holding
 from recipes.storage.migrations.warm_ups import keep_earlier_warm_up
 from recipes.storage.record import Record
 from recipes.tracking import wandb_runs
-from recipes.tracking.logs import in_table, logged, note
+from recipes.tracking.logs import in_table, logged, note, noted
 from recipes.training import hardware, probe, slurm
 from recipes.training.callbacks import EPOCH_LOSS, Progress, Watch, from_all_ranks
 from recipes.training.changed_settings import ApplyChangedSettings, peek, trained_with
@@ -65,7 +65,7 @@ def run(config: DictConfig) -> Record | None:
     environment.remember(config)
     wandb_runs.capture_console(config)
     lock = holding(config.run.folder) if is_first_process() else nullcontext()
-    with lock, logged(config.run.folder), writes_of(config) as writes:
+    with lock, logged(config.run.folder), noted(time_split.log, config.run.folder), writes_of(config) as writes:
         plain: Any = OmegaConf.to_container(config)  # not resolved: it is written, and has no text from the environment
         start = run_folder.plan(plain)
         if start.finished and (in_table() or slurm.is_requeued()):

@@ -59,6 +59,8 @@ def test_a_table_prints_one_line_per_run_and_one_report(launch, my_conf, tmp_pat
     assert title == "# Mine"
     assert "until val/accuracy ≥ 5 " in output.out
     assert output.err == ""
+    splits = [path.read_text().count("In all, this process has") for path in tmp_path.glob("mine/*/seed_5/train.log")]
+    assert splits == ([1, 1] if launch else [0, 0])  # simulated workers have no link
     assert [path.parent.name for path in tmp_path.rglob("index.html")] == ["report"]
     assert len(list(tmp_path.glob("mine/*/seed_5/wandb/offline-run-*"))) == 2
     main(words)
