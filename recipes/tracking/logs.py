@@ -127,9 +127,10 @@ def noted(logger: logging.Logger, folder: str | Path) -> Iterator[None]:
     """In a table, append a logger's messages only to the run's log, as :func:`note` does."""
 
     def is_shown(record: logging.LogRecord) -> bool:
-        if in_table():
-            append(Path(folder, LOG), record.getMessage())
-        return not in_table()
+        if not in_table():
+            return True
+        note(record.getMessage(), folder)
+        return False
 
     logger.addFilter(is_shown)
     try:
