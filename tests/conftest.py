@@ -2,8 +2,10 @@
 
 import os
 import sys
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import ExitStack
+from itertools import chain
 from multiprocessing import forkserver
 from pathlib import Path
 
@@ -23,10 +25,30 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Start the server of the preloaded Python."""
+    """Choose the scheduling of all processes, and start the server of the preloaded Python.
+
+    With more ranks than cores, gloo's event loop preempts a thread that holds its lock, and then spins for a time
+    slice. A batch thread preempts no other, which makes a small all-reduce of four ranks on two cores 7 times as fast.
+    """
+    if hasattr(os, "SCHED_BATCH"):
+        os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
     server = ExitStack()
     server.enter_context(preloaded.serving())
     config.add_cleanup(server.close)
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    """With ``--durations``, also print the seconds of each folder."""
+    if terminalreporter.config.option.durations is None:
+        return
+    seconds = Counter()
+    for report in chain.from_iterable(terminalreporter.stats.values()):
+        if isinstance(report, pytest.TestReport):
+            seconds[Path(*Path(report.fspath).parent.parts[:2])] += report.duration
+    terminalreporter.section("durations by folder")
+    for folder, total in seconds.most_common():
+        if total >= 1:
+            terminalreporter.line(f"{total:.0f}s {folder}")
 
 
 def restore_environment() -> Iterator[None]:

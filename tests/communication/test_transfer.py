@@ -74,6 +74,7 @@ def test_each_transfer_has_the_inference_mode_in_which_it_was_launched():
 
 def scheduling_policies(rank):
     """Return the policies of the threads that gloo starts for the lanes, and then that of the training thread."""
+    os.sched_setscheduler(0, os.SCHED_OTHER, os.sched_param(0))  # as outside the tests
     workers = Workers.from_world()
     before = set(os.listdir("/proc/self/task"))
     workers._open_lanes()

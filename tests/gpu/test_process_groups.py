@@ -79,7 +79,8 @@ def test_fabric_and_the_sharded_strategy_connect_with_the_chosen_backend():
 
 def settings_of_new_groups(rank):
     """Return gloo's interface and the scheduling policy under which each kind of group is requested."""
-    found, own_policy = {}, os.sched_getscheduler(0)
+    os.sched_setscheduler(0, os.SCHED_OTHER, os.sched_param(0))  # as outside the tests
+    found = {}
     creators = (
         lambda backend: process_groups.new_group(backend, timeout()),
         lambda backend: process_groups.new_subgroup([[0]], backend, timeout()),
@@ -97,7 +98,7 @@ def settings_of_new_groups(rank):
             ):
                 os.environ.pop("GLOO_SOCKET_IFNAME", None)
                 create(backend)
-    assert os.sched_getscheduler(0) == own_policy
+    assert os.sched_getscheduler(0) == os.SCHED_OTHER
     return found
 
 
