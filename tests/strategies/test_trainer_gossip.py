@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 import torch
+from lightning.pytorch import Callback, Trainer
 from lightning.pytorch.callbacks import ModelCheckpoint
 
 from lightning_slowmo import Algorithm, Gossip, SlowMo, SlowMoStrategy
@@ -24,6 +25,17 @@ SITUATIONS = {
     "slowmo over osgp": SlowMo(Gossip(overlap=1), sync_every=3),
     "no average": SlowMo(Gossip(IRREGULAR, overlap=1), sync_every=3, average=False),
 }
+
+
+class SavesOwnWeights(Callback):
+    """Saves this worker's weights after the step of the first checkpoint, apart from what the strategy saves."""
+
+    def __init__(self, file: str) -> None:
+        self.file = file
+
+    def on_train_batch_end(self, trainer: Trainer, module: Regression, *_: Any) -> None:
+        if trainer.global_step == 8:
+            torch.save({name: p.detach() for name, p in module.named_parameters()}, self.file)
 
 
 class Watched(Regression):
@@ -55,7 +67,8 @@ def train(rank: int, folder: str) -> dict[str, dict[str, Any]]:
         own = f"{folder}/{name}"
         plain, *_ = fit(rank, SIZE, algorithm, max_epochs=2)
         callback = ModelCheckpoint(own, "{step}", save_top_k=-1, every_n_epochs=1, save_on_train_epoch_end=True)
-        watched, _, validated, *_ = fit(rank, SIZE, algorithm, max_epochs=2, val_check_interval=3, callbacks=callback)
+        callbacks = [callback, SavesOwnWeights(f"{own}.rank{rank}.pt")]
+        watched, _, validated, *_ = fit(rank, SIZE, algorithm, max_epochs=2, val_check_interval=3, callbacks=callbacks)
         resumed, _, _, said = fit(rank, SIZE, algorithm, f"{own}/step=8.ckpt", max_epochs=2)
         found[name] = {"plain": plain, "watched": watched, "validated": validated, "resumed": resumed}
         assert "esuming from the averaged" not in said
@@ -69,16 +82,16 @@ def go_on(rank: int, folder: str) -> dict[str, tuple]:
     }
 
 
-def mean_of_mass(folder: Path, average: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
+def mean_of_mass(folder: Path, situation: str) -> dict[str, torch.Tensor]:
     """The sum of all x over n by parameter, messages on their way included, within the range of the workers' values."""
     total: dict[str, Any] = {}
     models = []
     for rank in range(SIZE):
-        own = torch.load(folder / f"rank{rank}.state", weights_only=True)
+        own = torch.load(folder / situation / f".slowmo/workers/step=8.ckpt.slowmo/rank{rank}.state", weights_only=True)
         state = own["state"]["units"][0]
         state = state.get("base", state)
         w = state["w"][rank]
-        tensors = average | own["tensors"]  # a file lacks those that equal the average
+        tensors = torch.load(folder / f"{situation}.rank{rank}.pt", weights_only=True)
         models.append(tensors)
         for name, p in tensors.items():
             z = state["state"].get(name, {}).get("z")
@@ -115,7 +128,7 @@ def test_checkpoints_hold_the_average_including_messages_in_flight(trained: tupl
     folder, _ = trained
     for name in SITUATIONS:
         saved = torch.load(folder / name / "step=8.ckpt", weights_only=True)["state_dict"]
-        for key, expected in mean_of_mass(folder / name / ".slowmo/workers/step=8.ckpt.slowmo", saved).items():
+        for key, expected in mean_of_mass(folder, name).items():
             torch.testing.assert_close(saved[key], expected, rtol=0, atol=1e-6, msg=f"{name}: {key}")
         own = torch.load(folder / name / ".slowmo/workers/step=8.ckpt.slowmo/rank1.state", weights_only=True)["tensors"]
         assert max(float((own[key] - saved[key]).abs().max()) for key in own) > 1e-4  # the workers differ
