@@ -10,30 +10,33 @@ import ast
 import json
 import os
 import pkgutil
-import re
 from collections.abc import Iterable, Sequence
+from textwrap import indent
 from typing import Any, Literal
 
 lazy import torch
 lazy from tabulate import tabulate
 lazy from tqdm import tqdm
 
+from lightning_slowmo.commands.plan_tables import TOUCHED, payloads_with_tables, touched_share
 from lightning_slowmo.costs.model import (
     _GPUS_PER_NODE,
     _INTERCONNECTS,
-    BY_ACCURACY,
     HOOKS,
     IN_BACKGROUND,
     KEPT,
     PEAK,
     RECOMMENDED,
     RESIDUALS,
+    SIXTEEN_BITS,
     Cost,
     _hook_cost,
     costs_on,
+    in_16_bits,
     plan,
 )
-from lightning_slowmo.costs.quantities import bandwidth, count, duration, latency
+from lightning_slowmo.costs.quantities import bandwidth, count, duration, latency, share
+from lightning_slowmo.costs.recommendation import advice_to_offload, code_of, explanation, recommend, strategy_of
 lazy from lightning_slowmo import compression, presets
 lazy from lightning_slowmo.commands import link, sync_cost
 lazy from lightning_slowmo.commands.plan_configuration import most_like, plan_of
@@ -41,17 +44,14 @@ lazy from lightning_slowmo.communication.interfaces import name_interface
 lazy from lightning_slowmo.communication.workers import Workers
 lazy from lightning_slowmo.runtime import schedules
 
-LARGE = 1e10
-"""Bytes of algorithm state above which the command suggests offloading."""
-
 _GPU_MEMORY = 80e9
 """The bytes of DDP's peak above which the command advises sharding over the GPUs of a node."""
 
 OPTIMIZERS = {"sgd": 4, "adam": 4, "adamw": 4, "muon": 8, "soap": 8, "shampoo": 8, "scion": 8, "other": 8}
 """The bits that ``quantized`` chooses: 4 under elementwise optimizers, and otherwise 8 with error feedback."""
 
-MANY_WORKERS = 32
-"""From this many workers on, DDP's best learning rate was too high for local steps in some benchmarks."""
+_FAST_LINK = 25e9
+"""The bits per second from which a link is assumed to lie within a data centre, and to have a short round trip."""
 
 SOURCES = {"gpu": "estimated for a GPU", "cpu": "estimated from measurements on one CPU core"}
 """Where the cost of the syncs' computation comes from, without ``--measure``."""
@@ -61,46 +61,6 @@ NEED_WHOLE_TENSORS = (
     *("apmsqueeze", "sketched_sgd", "sensed_sgd", "dq_sgd"),
 )
 """The presets that do not work on shards."""
-
-
-TWO_BITS = "quantized_2bit"
-
-
-def two_bits_pay(rows: dict[str, dict[str, float]]) -> bool:
-    """Return whether 2 bits save a fifth of the time of 4 bits and of DDP, as they can only where those wait."""
-    return TWO_BITS in rows and rows[TWO_BITS]["step"] <= 0.8 * min(rows["quantized"]["step"], rows["ddp"]["step"])
-
-
-def advise(rows: dict[str, dict[str, float]], elementwise: bool = True) -> tuple[str, str]:
-    """Return the most accurate of ``ddp``, ``quantized`` and ``lean`` within a tenth of their fastest, and why.
-
-    ``lean`` is advised only over an elementwise optimizer. Where 2 bits pay, they take the place of ``quantized``, and
-    are also named beside ``lean``, with the peaks of both.
-    """
-    steps = {name: rows[name]["step"] for name in BY_ACCURACY if elementwise or name != RECOMMENDED}
-    if two_bits_pay(rows):
-        tiled, lean = rows[TWO_BITS], rows[RECOMMENDED]
-        saving = f"saves {1 - tiled['step'] / steps['quantized']:.0%} of the time of 4 bits"
-        if tiled["step"] <= 1.1 * lean["step"]:
-            return TWO_BITS, f"Use {TWO_BITS}, with DDP's settings: it {saving}, and lean would save little more."
-        return RECOMMENDED, (
-            f"Use {TWO_BITS} if memory is short: it {saving}, with a peak of {tiled['peak'] / 1e9:.3g} GB. Otherwise "
-            f"use lean, which is {tiled['step'] / lean['step']:.1f} times as fast and needs {lean['peak'] / 1e9:.3g} "
-            "GB. Both take DDP's learning rate."
-        )
-    fastest = min(steps, key=steps.__getitem__)
-    name = next(name for name, step in steps.items() if step <= 1.1 * steps[fastest])
-    if name == RECOMMENDED:
-        slower = f"takes {steps['quantized'] / steps[name]:.1f} times as long"
-        slower += f", or {rows[TWO_BITS]['step'] / steps[name]:.1f} with bits=2" if TWO_BITS in rows else ""
-        return name, f"Use {name}, at DDP's learning rate. quantized matches DDP's result more reliably, and {slower}."
-    text = "Stay with DDP" if name == "ddp" else "Use quantized, with DDP's settings"
-    if not elementwise and (faster := steps[name] / rows[RECOMMENDED]["step"]) > 1.1:
-        why = "but is advised only over elementwise optimizers: over Muon it ended well above DDP's loss"
-        return name, f"{text}. {RECOMMENDED} would be {faster:.1f} times as fast, {why}."
-    if name == fastest == "ddp":
-        return name, f"{text}: the others' syncs compute more than they save."
-    return name, f"{text}: {fastest if name == 'ddp' else RECOMMENDED} would save less than a tenth of the time."
 
 
 def written(text: str) -> Any:
@@ -169,23 +129,32 @@ def measure(given: argparse.Namespace) -> int:
 
 
 def plan_over_both_links(
-    given: argparse.Namespace, blocking: dict[str, Any], background: dict[str, Any], **options: Any
+    given: argparse.Namespace, blocking: dict[str, Any], background: dict[str, Any], sharded: bool, **options: Any
 ) -> dict[str, dict[str, float]]:
-    """Return the rows of :func:`plan`, each with the inputs of the path that its preset's messages take."""
+    """Return the rows of :func:`plan` that the run can take, each with the inputs of the path of its messages."""
+    unsupported = [] if _is_elementwise(given) else ["quantized_2bit"]
+    if sharded:
+        unsupported += [SIXTEEN_BITS, *NEED_WHOLE_TENSORS]  # FSDP2 takes none of DDP's hooks
     options |= {"sync_every": given.sync_every, "bits": OPTIMIZERS[given.optimizer]}
+    if given.tables:
+        options["touched"] = touched_share(given.tables)
+        options["per_parameter"] = payloads_with_tables(given.tables, given.workers, _is_elementwise(given))
     overlapped, rows = plan(**background, **options), plan(**blocking, **options)
     rows |= {name: overlapped[name] for name in IN_BACKGROUND}
-    if OPTIMIZERS[given.optimizer] != 4:
-        del rows[TWO_BITS]
+    rows = {name: row for name, row in rows.items() if name not in unsupported}
     for name, row in rows.items():
-        kept = RESIDUALS if name == "quantized" and OPTIMIZERS[given.optimizer] == 8 else KEPT[name]
+        kept = RESIDUALS if name == "quantized" and not _is_elementwise(given) else KEPT[name]
         row |= _memory(name, kept, blocking["params"])
     return dict(sorted(rows.items(), key=lambda row: row[1]["step"]))
 
 
+def _is_elementwise(given: argparse.Namespace) -> bool:
+    return OPTIMIZERS[given.optimizer] == 4
+
+
 def _memory(name: str, kept: float, params: float) -> dict[str, float]:
     """Return the bytes of a row's state and of its peak, given its state in float32 copies of the parameters."""
-    like = "quantized" if name in HOOKS else name if name in PEAK else "slowmo"
+    like = {SIXTEEN_BITS: "ddp", "quantized_2bit": "quantized"}.get(name, name if name in PEAK else "slowmo")
     return {"kept": 4 * kept * params, "peak": 4 * (PEAK[like] - KEPT[like] + kept) * params}
 
 
@@ -194,13 +163,16 @@ def parse(arguments: Sequence[str] | None) -> tuple[argparse.ArgumentParser, arg
     parser = argparse.ArgumentParser("slowmo-plan", description="Estimate each strategy's step time on your network.")
     add = parser.add_argument
     add("--params", type=count, help="number of trainable parameters, such as 25.6e6 or 25.6M")
+    add("--tables", type=share, default=0.0, metavar="SHARE",
+        help="share of the parameters in untied embedding tables, such as 0.85 or 85%%")  # fmt: skip
     add("--step-ms", dest="step", type=duration, help="step time of a single worker, such as 170 or 0.17s")
     add("--workers", type=count, help="number of workers: the nodes or sites that the slow links connect")
     add("--shards", type=count, default=1, help="processes that shard each worker's model; memory is per process")
     add("--bandwidth", type=bandwidth,
         help="measured throughput of a worker's link, as iperf3 shows it, and not its nominal rate; "
         "such as 940mbit, 4.1gbit or 12.5MB/s (B is a byte)")  # fmt: skip
-    add("--latency", type=latency, help="round-trip time as ping shows it, such as 50us or 0 (default: 0.2ms)")
+    add("--latency", type=latency,
+        help="round-trip time as ping shows it, such as 30ms or 0 (default: 0.2ms, and 50us from 25gbit)")  # fmt: skip
     add("--optimizer", type=str.lower, choices=OPTIMIZERS, default="adam",
         help="sgd and adam stand for all elementwise optimizers (default: adam)")  # fmt: skip
     add("--interconnect", type=str.lower, choices=_INTERCONNECTS, default="pcie",
@@ -226,47 +198,23 @@ def _device_kind(given: argparse.Namespace) -> Literal["cpu", "gpu"]:
 
 def find_costs(given: argparse.Namespace, shown: Sequence[str]) -> tuple[dict[str, Cost], str]:
     """Return the cost of each preset and configuration, and where it comes from. Only shown rows are measured."""
-    kind, model = _device_kind(given), (given.params / given.shards, given.shards > 1, given.step)
+    kind = _device_kind(given)
+    model = given.params / given.shards, given.shards > 1, given.step, touched_share(given.tables)
     costs = costs_on(kind, *model)
     if not given.measure and not given.algorithm:
         return costs, SOURCES[kind]
     if not given.measure:
         return costs | {own: costs[most_like(written(own))] for own in given.algorithm}, SOURCES[kind]
     device = own_device(given.device)
-    for name, cost in measure_costs(shown, device).items():
+    for name, cost in measure_costs([name for name in shown if name != SIXTEEN_BITS], device).items():
         if name != "ddp" and (like := most_like(written(name))) in HOOKS:
             # Simulated workers run only its kernels, and on a GPU the plain ones instead of Triton's.
             cost = _hook_cost(like, kind, *model, kernels=cost.per_parameter)
         costs[name] = cost
+    costs[SIXTEEN_BITS] = in_16_bits(costs["ddp"])
     estimated = "the buckets of quantized" if kind == "cpu" else "quantized"
     rows = " for the default rows" if given.json and not given.all else ""
     return costs, f"measured on {device}{rows}, with an estimate for {estimated}"
-
-
-def _for_shards(name: str, text: str) -> str:
-    """Return the advice in the terms of a sharded model."""
-    text = re.sub(r"\b(quantized|quantized_2bit|lean)\b", r"\1_fsdp", text)
-    return text.replace("DDP", "FSDP2's hybrid sharding" if name == "ddp" else "FSDP2")
-
-
-def _code_of(name: str, sharded: bool, *options: str) -> str:
-    """Return the code of a recommended strategy, with further ``options`` for ``lean``."""
-    if name == RECOMMENDED and options:
-        kind = "SlowMoModelParallelStrategy" if sharded else "SlowMoStrategy"
-        return f'lightning_slowmo.{kind}("{name}", {", ".join(options)})'
-    if not sharded:
-        return f'"{name}"'
-    return "ModelParallelStrategy()" if name == "ddp" else f'"{name}_fsdp"'
-
-
-def _advised_codes(name: str, rows: dict[str, dict[str, float]], sharded: bool) -> list[str]:
-    """Return the code of the recommended strategy, after that of 2 bits if those are named beside it."""
-    names = dict.fromkeys([TWO_BITS, name] if two_bits_pay(rows) else [name])
-    return [_code_of(each, sharded) for each in names]
-
-
-def _to_copy(codes: Iterable[str]) -> str:
-    return "\n".join(f"    Trainer(strategy={code})" for code in codes)
 
 
 def _per_process(inputs: dict[str, Any], shards: int) -> dict[str, Any]:
@@ -299,12 +247,12 @@ def _advice_to_shard(given: argparse.Namespace, inputs: dict[str, Any]) -> str:
     if peak > _GPUS_PER_NODE * _GPU_MEMORY:
         return f"{problem}, nor {_GPUS_PER_NODE} of them. Plan again with --shards and a worker's GPUs.\n\n{otherwise}"
     blocking, background = (_per_process(each, _GPUS_PER_NODE) for each in (inputs, inputs | given.background))
-    costs = costs_on("gpu", blocking["params"], sharded=True)
-    rows = plan_over_both_links(given, blocking, background, costs=costs)
-    name, _ = advise(rows, OPTIMIZERS[given.optimizer] == 4)
+    costs = costs_on("gpu", blocking["params"], sharded=True, touched=touched_share(given.tables))
+    rows = plan_over_both_links(given, blocking, background, sharded=True, costs=costs)
+    code = code_of(recommend(rows, _is_elementwise(given)), "gpu", sharded=True)
     return (
         f"{problem}. For {_GPUS_PER_NODE} GPUs per node, --shards {_GPUS_PER_NODE} shows the times and peaks of\n\n"
-        f"{_to_copy(_advised_codes(name, rows, True))}\n\n{otherwise}"
+        f"{indent(code, '    ')}\n\n{otherwise}"
     )
 
 
@@ -319,6 +267,22 @@ def _print_table(rows: dict[str, dict[str, float]], names: Iterable[str]) -> Non
     print(tabulate(lines, head, "plain", disable_numparse=True, stralign="right", colalign=["left"]))
 
 
+def _print_assumptions(given: argparse.Namespace, source: str) -> None:
+    """Print what the estimates assume; ``source`` is that of the syncs' computation."""
+    print(f"\nThe times include the syncs' computation, {source}, and round trips of {1e3 * given.latency:.3g} ms.")
+    precision = "4 bits" if _is_elementwise(given) else "8 bits with error feedback"
+    print(f"With --optimizer {given.optimizer}, quantized chooses {precision}.")
+    if given.tables:
+        print(f"A step of all workers together is assumed to touch {TOUCHED:.0%} of the tables' rows.")
+    else:
+        print("The model is assumed to have only wide matrices; for untied embedding tables, pass --tables.")
+    if given.tables and given.algorithm:
+        print("For your own configurations, the bytes count the tables as dense matrices.")
+    if interconnect := _interconnect(given):
+        print(_describe_interconnect(interconnect))
+    print("Bandwidth and bytes are those of the link between one worker, which is a node or a site, and the others.")
+
+
 def main(arguments: Sequence[str] | None = None) -> None:
     """Run the command; ``arguments`` default to ``sys.argv``."""
     parser, given = parse(arguments)
@@ -326,58 +290,45 @@ def main(arguments: Sequence[str] | None = None) -> None:
         parser.error("--measure needs torchrun, with at least 2 processes")
     if given.measure and measure(given) > 0:
         return
-    given.latency = 2e-4 if given.latency is None else given.latency
+    if given.latency is None:
+        given.latency = 50e-6 if (given.bandwidth or 0) >= _FAST_LINK else 2e-4
     inputs = {name: getattr(given, name) for name in ("params", "step", "workers", "bandwidth", "latency")}
     if None in inputs.values():
         parser.error("--params, --step-ms, --workers and --bandwidth must be given, or measured with --measure")
     of_process, in_background = (_per_process(each, given.shards) for each in (inputs, inputs | given.background))
     if interconnect := _interconnect(given):
         of_process["node_bandwidth"] = in_background["node_bandwidth"] = _INTERCONNECTS[interconnect][1]
-    shown = [*(KEPT if given.all else ["ddp", *HOOKS, "slowmo", RECOMMENDED]), *given.algorithm]
+    shown = [*(KEPT if given.all else ["ddp", SIXTEEN_BITS, *HOOKS, "slowmo", RECOMMENDED]), *given.algorithm]
     costs, source = find_costs(given, shown)
-    rows = plan_over_both_links(given, of_process, in_background, costs=costs)
-    first = plan_over_both_links(given, of_process, in_background, at_first=True, costs=costs)
-    bits, sharded = OPTIMIZERS[given.optimizer], given.shards > 1
-    if sharded:
-        rows = {row: found for row, found in rows.items() if row not in NEED_WHOLE_TENSORS}
-    name, text = advise(rows, elementwise=bits == 4)
-    without_computation: dict[str, Any] = {**of_process, "step": 0.0}
-    all_reduce_steps = plan(**without_computation)["allreduce"]["step"] / given.step
-    if name == RECOMMENDED and first[name]["step"] > rows["ddp"]["step"]:
-        text += " At the start lean is slower than DDP, so keep DDP for short runs."
-    if name == RECOMMENDED and inputs["workers"] >= MANY_WORKERS:
-        text += " With this many workers, also try half the rate with lean."
-    codes = _advised_codes(name, rows, sharded)
-    text = _advice_to_shard(given, inputs) + (_for_shards(name, text) if sharded else text)
-    for own in given.algorithm:
+    device, elementwise, sharded = _device_kind(given), _is_elementwise(given), given.shards > 1
+    rows = plan_over_both_links(given, of_process, in_background, sharded, costs=costs)
+    first = plan_over_both_links(given, of_process, in_background, sharded, at_first=True, costs=costs)
+    name = recommend(rows, elementwise)
+    for own in [text for text in given.algorithm if text not in rows]:
         path = in_background if written(own).overlap_steps >= 1 else of_process
-        rows[own] = plan_of(written(own), **path, cost=costs[own], elementwise=bits == 4)
-        first[own] = plan_of(written(own), **path, at_first=True, cost=costs[own], elementwise=bits == 4)
+        rows[own] = plan_of(written(own), **path, cost=costs[own], elementwise=elementwise)
+        first[own] = plan_of(written(own), **path, at_first=True, cost=costs[own], elementwise=elementwise)
         rows[own] |= _memory(own, max(rows[own]["kept"], first[own]["kept"]), of_process["params"])
     for row, found in rows.items():
         found |= {"first": first[row]["step"], "sent": found["sent"] * given.shards}
+    without_computation: dict[str, Any] = {**of_process, "step": 0.0}
+    all_reduce_steps = plan(**without_computation)["allreduce"]["step"] / given.step
+    text = _advice_to_shard(given, inputs) + explanation(name, rows, given.workers, elementwise, sharded)
+    strategy, code = strategy_of(name, device, sharded), code_of(name, device, sharded)
     if given.json:
-        advice = {"recommended": name, "strategy": codes[-1], "strategies": codes, "bits": bits, "recommendation": text}
         measured = {"background": given.background} if given.background else {}
+        tables = {"tables": {"share": given.tables, "touched": TOUCHED}} if given.tables else {}
         estimates = {"interconnect": interconnect, "all_reduce_steps": all_reduce_steps, "predicted": rows}
-        print(json.dumps({"inputs": inputs, **measured, **estimates, **advice, "computation": source}, indent=2))
+        advice = {"recommended": name, "strategy": strategy, "strategies": [strategy], "code": code}
+        notes = {"bits": OPTIMIZERS[given.optimizer], "recommendation": text, "computation": source}
+        print(json.dumps({"inputs": inputs, **measured, **tables, **estimates, **advice, **notes}, indent=2))
         return
     _print_table(rows, rows if given.all else [row for row in shown if row in rows])
-    print(f"\nThe times include the syncs' computation, {source}.")
-    precision = "4 bits" if bits == 4 else "8 bits with error feedback"
-    print(f"With --optimizer {given.optimizer}, quantized chooses {precision}.")
-    print("The model is assumed to have only wide matrices; slowmo-compare counts its tables, vectors and thin ones.")
-    if interconnect:
-        print(_describe_interconnect(interconnect))
-    print("Bandwidth and bytes are those of the link between one worker, which is a node or a site, and the others.")
+    _print_assumptions(given, source)
     print(f"A float32 all-reduce takes {all_reduce_steps:,.{1 if all_reduce_steps >= 1 else 2}f} steps on this link.")
-    print(f"\n{text}\n\n{_to_copy(codes)}")
-    if name == RECOMMENDED and rows[name]["kept"] > LARGE:
-        offloading = _code_of(name, sharded, 'offload_slow_state="cpu"')
-        print(
-            f"\n{name} keeps {rows[name]['kept'] / 1e9:.0f} GB in addition to weights, gradients and optimizer state. "
-            f"With\n{offloading} they move to CPU memory, and the peak is about that of ddp."
-        )
+    print(f"\n{text}\n\n{indent(code, '    ')}")
+    if offloading := advice_to_offload(name, rows, sharded):
+        print(f"\n{offloading}")
 
 
 if __name__ == "__main__":

@@ -22,6 +22,7 @@ from docs.figures.tables import load
 from lightning_slowmo import PRESETS, Engine, Stages, Workers, together
 from lightning_slowmo.commands import link, sync_cost
 from lightning_slowmo.commands.plan_configuration import most_like, plan_of
+from lightning_slowmo.commands.plan_tables import TOUCHED
 from lightning_slowmo.costs.model import (
     _HOOK_ON_GPU,
     _PAYLOAD_OF_8_BITS,
@@ -37,7 +38,8 @@ from lightning_slowmo.costs.model import (
     hook_buckets,
     plan,
 )
-from lightning_slowmo.plan import advise, find_costs, main, parse, written
+from lightning_slowmo.costs.recommendation import SAFEST_FIRST
+from lightning_slowmo.plan import find_costs, main, parse, written
 from lightning_slowmo.presets import SIMULATED
 from lightning_slowmo.quantized.ddp_hook import bucket_options
 from lightning_slowmo.runtime.schedules import fragment_count
@@ -48,7 +50,7 @@ from tests.preloaded import python
 QUICK = ("quantized", "quantized_2bit", "slowmo", "iso_loco", "lean", "qprsgd", "sparse_loco", "apmsqueeze")
 """What CI counts; `make test-long` counts all."""
 
-COMMAND = ["--params", "25.6M", "--step-ms", "170", "--workers", "32", "--bandwidth", "1gbit"]
+COMMAND = ["--params", "25.6M", "--step-ms", "170", "--workers", "32", "--bandwidth", "500mbit"]
 
 
 def test_the_cost_table_agrees_with_the_presets():
@@ -160,7 +162,8 @@ def test_the_plan_mentions_memory_only_if_it_is_large(capsys):
     main([*COMMAND, "--params", "7B", "--algorithm", "DiLoCo(24, overlap=1)"])
     printed = capsys.readouterr().out
     assert "lean keeps 79 GB" in printed
-    assert [line.split()[-1] for line in printed.splitlines()[1:6]] == ["140", "157", "157", "213", "280"]  # the peaks
+    peaks = [line.split()[-1] for line in printed.splitlines()[1:7]]
+    assert peaks == ["140", "140", "157", "157", "213", "280"]
     assert "DiLoCo(24, overlap=1)" in printed
 
 
@@ -226,7 +229,7 @@ def test_a_cost_is_split_into_what_every_sync_and_every_parameter_takes(monkeypa
 def test_ddp_is_recommended_where_the_syncs_compute_more_than_they_save(capsys):
     main(["--params", "1e4", "--step-ms", "5", "--workers", "2", "--bandwidth", "10gbit", "--device", "cpu"])
     printed = capsys.readouterr().out
-    assert "Stay with DDP: the others' syncs compute more" in printed
+    assert "Stay with DDP" in printed
     assert "computation, estimated from measurements on one CPU core" in printed
 
 
@@ -250,59 +253,78 @@ def test_the_command_needs_no_torch_and_leaves_the_exports_available():
     subprocess.run([sys.executable, "-c", f"{code}; from lightning_slowmo import SlowMo", *COMMAND], check=True)
 
 
-def test_the_command_prints_five_rows(capsys):
+def test_the_command_prints_six_rows(capsys):
     main(COMMAND)
     printed = capsys.readouterr().out
-    names = [line.split()[0] for line in printed.splitlines()[1:6]]
-    assert names == ["ddp", "quantized", "quantized_2bit", "slowmo", "lean"]
+    names = [line.split()[0] for line in printed.splitlines()[1:7]]
+    assert names == ["ddp", "ddp_16bit", "quantized", "quantized_2bit", "slowmo", "lean"]
     assert "estimated for a GPU" in printed
     assert printed.endswith('\n    Trainer(strategy="lean")\n')
 
 
-@pytest.mark.parametrize(
-    ("bandwidth", "name"), [("10000gbit", "ddp"), ("100gbit", "ddp"), ("5gbit", "quantized"), ("1gbit", "lean")]
-)
+@pytest.mark.parametrize(("bandwidth", "name"), [("100gbit", "ddp"), ("3gbit", "quantized"), ("100mbit", "lean")])
 def test_the_advice_depends_on_the_link_and_is_valid_code(bandwidth, name, capsys):
     main([*COMMAND, "--bandwidth", bandwidth, "--json"])
     printed = json.loads(capsys.readouterr().out)
-    assert (printed["recommended"], printed["strategy"]) == (name, f'"{name}"')
-    assert set(printed["predicted"]) == {"ddp", *SIMULATED}
+    assert (printed["recommended"], printed["strategy"], printed["strategies"]) == (name, f'"{name}"', [f'"{name}"'])
+    assert printed["code"] == f'Trainer(strategy="{name}")'
+    assert set(printed["predicted"]) == {"ddp", "ddp_16bit", *SIMULATED}
     assert printed["inputs"]["params"] == 25.6e6
 
 
-@pytest.mark.parametrize(
-    ("steps", "name"),
-    [
-        ((1.09, 1.0, 1.0), "ddp"),
-        ((1.11, 1.0, 1.05), "quantized"),
-        ((2, 1.09, 1.0), "quantized"),
-        ((2, 1.11, 1), "lean"),
-    ],
-)
-def test_the_most_accurate_strategy_within_a_tenth_of_the_fastest_is_recommended(steps, name):
-    rows = {row: {"step": step} for row, step in zip(("ddp", "quantized", "lean"), steps, strict=True)}
-    assert advise(rows | {"squarm_sgd": {"step": 0.5}})[0] == name
+def test_the_command_counts_an_all_reduce_in_steps(capsys):
+    arguments = "--params 1e6 --step-ms 100 --workers 2 --bandwidth 80mbit --latency 0"
+    assert planned(capsys, arguments)["all_reduce_steps"] == pytest.approx(4)
+    main(arguments.split())
+    assert "A float32 all-reduce takes 4.0 steps" in capsys.readouterr().out
 
 
-@pytest.mark.parametrize(("params", "step", "workers"), [(25.6e6, 0.17, 4), (124e6, 0.8, 2), (1e9, 6.0, 16)])
-@pytest.mark.parametrize(("steps", "name"), [(0.3, "ddp"), (0.9, "quantized"), (4, "quantized"), (6, "lean")])
-def test_the_advice_follows_the_manuals_limits_on_the_steps_of_an_all_reduce(
-    params, step, workers, steps, name, capsys
-):
-    bits = 32 * params * 2 * (workers - 1) / workers
-    link = f"--bandwidth {bits / (steps * step) / 1e6:.0f}mbit --latency 0"
-    command = f"--params {params} --step-ms {1e3 * step} --workers {workers} {link}".split()
-    main([*command, "--json"])
-    printed = json.loads(capsys.readouterr().out)
-    assert (printed["all_reduce_steps"], printed["recommended"]) == (pytest.approx(steps, rel=0.01), name)
-    main(command)
-    assert f"A float32 all-reduce takes {steps}" in capsys.readouterr().out
+def test_gpt_2_on_a_fast_link_is_not_advised_to_take_local_steps(capsys):
+    printed = planned(capsys, "--params 124e6 --step-ms 46 --workers 4 --bandwidth 100gbit")
+    assert printed["recommended"] in SAFEST_FIRST[:-1]
 
 
-def test_quantized_is_not_recommended_where_its_computation_takes_over_a_tenth_of_a_step(capsys):
-    main(["--params", "1e9", "--step-ms", "500", "--workers", "4", "--bandwidth", "60gbit", "--json"])
-    printed = json.loads(capsys.readouterr().out)
-    assert (round(printed["all_reduce_steps"]), printed["recommended"]) == (2, "lean")
+def test_the_16_bit_hook_sends_half_of_ddps_bytes_overlaps_as_much_and_computes_more():
+    rows = plan(1e8, step=1.0, workers=2, bandwidth=1e8, latency=0)
+    assert rows["ddp_16bit"]["sent"] == rows["ddp"]["sent"] / 2
+    assert rows["ddp"]["step"] - rows["ddp_16bit"]["step"] == pytest.approx(16)
+    free = plan(1e8, step=1.0, workers=2, bandwidth=1e18, latency=0, costs=costs_on("gpu"))
+    assert free["ddp_16bit"]["step"] > free["ddp"]["step"]
+
+
+TABLES = "--params 13.7M --step-ms 150 --workers 2 --bandwidth 100mbit"
+
+
+@pytest.mark.parametrize("device", ["cpu", "gpu"])
+def test_quantized_sends_and_quantizes_only_the_touched_rows_of_tables(device, capsys):
+    def rows(options):
+        return planned(capsys, f"{TABLES} --device {device} {options}")["predicted"]
+
+    dense, tables = rows(""), rows("--tables 85%")
+    measured = 1.2e6
+    assert measured / 2 < tables["quantized"]["sent"] < 2 * measured < dense["quantized"]["sent"]
+    assert tables["ddp_16bit"] == dense["ddp_16bit"]
+    free = "--bandwidth 10000gbit --latency 0"
+    assert rows(f"{free} --tables 85%")["quantized"]["step"] < rows(free)["quantized"]["step"]
+
+
+def test_untouched_rows_are_not_exchanged_within_a_node(capsys):
+    arguments = "--params 1e9 --step-ms 1 --workers 4 --bandwidth 10000gbit --latency 0"
+    dense, tables = (planned(capsys, f"{arguments} --tables {share}")["predicted"] for share in (0, 1))
+    assert tables["quantized"]["step"] < dense["quantized"]["step"] / 4
+
+
+@pytest.mark.parametrize("options", ["", "--optimizer muon", "--shards 8"])
+def test_a_tiny_share_of_tables_leaves_the_bytes_of_a_dense_model(options, capsys):
+    dense, tables = (planned(capsys, f"{TABLES} {options} --tables {share}")["predicted"] for share in (0, 0.0001))
+    for name, row in dense.items():
+        assert tables[name]["sent"] == pytest.approx(row["sent"], rel=0.02), name
+
+
+def test_the_command_states_the_assumed_share_of_touched_rows(capsys):
+    assert planned(capsys, f"{TABLES} --tables 0.85")["tables"] == {"share": 0.85, "touched": TOUCHED}
+    main(f"{TABLES} --tables 0.85".split())
+    assert f"touch {TOUCHED:.0%} of the tables' rows" in capsys.readouterr().out
 
 
 def planned(capsys, arguments):
@@ -320,37 +342,19 @@ def lines_to_copy(capsys, arguments):
     [
         ("--params 25.6e6 --step-ms 170 --workers 4 --bandwidth 100gbit", "ddp"),
         ("--params 25.6e6 --step-ms 170 --workers 4 --bandwidth 100gbit --optimizer muon", "ddp"),
-        ("--params 25.6e6 --step-ms 170 --workers 4 --bandwidth 10gbit", "quantized"),
-        ("--params 25.6e6 --step-ms 170 --workers 4 --bandwidth 10gbit --optimizer SOAP", "quantized"),
         ("--params 25.6e6 --step-ms 170 --workers 4 --bandwidth 2.5gbit", "quantized"),
-        ("--params 25.6e6 --step-ms 170 --workers 2 --bandwidth 100mbit --latency 30ms", "quantized_2bit lean"),
-        ("--params 124e6 --step-ms 300 --workers 4 --bandwidth 10gbit", "quantized"),
-        ("--params 1e6 --step-ms 50 --workers 4 --bandwidth 1gbit", "quantized"),
-        ("--params 7e9 --step-ms 3000 --workers 2 --shards 8 --bandwidth 25gbit", "quantized_fsdp"),
+        ("--params 25.6e6 --step-ms 170 --workers 4 --bandwidth 2.5gbit --optimizer SOAP", "quantized"),
         ("--params 25.6e6 --step-ms 170 --workers 4 --bandwidth 1gbit", "quantized_2bit"),
-        ("--params 7e9 --step-ms 3000 --workers 2 --shards 8 --bandwidth 1gbit", "quantized_2bit_fsdp lean_fsdp"),
+        ("--params 25.6e6 --step-ms 170 --workers 2 --bandwidth 100mbit --latency 30ms", "lean"),
+        ("--params 7e9 --step-ms 3000 --workers 2 --shards 8 --bandwidth 60gbit", "quantized_fsdp"),
+        ("--params 7e9 --step-ms 3000 --workers 2 --shards 8 --bandwidth 10gbit", "quantized_2bit_fsdp"),
+        ("--params 7e9 --step-ms 3000 --workers 2 --shards 8 --bandwidth 1gbit", "lean_fsdp"),
     ],
 )
 def test_common_setups_get_the_manuals_advice_without_any_setting(arguments, strategy, capsys):
-    assert all(name in planned(capsys, arguments)["recommendation"].lower() for name in strategy.split())
-    assert lines_to_copy(capsys, arguments) == [f'Trainer(strategy="{name}")' for name in strategy.split()]
-    assert set(strategy.split()) <= StrategyRegistry.keys()
-
-
-@pytest.mark.parametrize(
-    ("two_bits", "lean", "name", "named"),
-    [
-        (0.81, 0.95, "quantized", False),
-        (0.81, 0.75, "lean", False),
-        (0.79, 0.75, "quantized_2bit", True),
-        (0.79, 0.7, "lean", True),
-    ],
-)
-def test_2_bits_are_advised_if_they_save_a_fifth_beside_a_faster_lean_with_its_memory(two_bits, lean, name, named):
-    steps = {"ddp": 5, "quantized": 1, "quantized_2bit": two_bits, "lean": lean}
-    found, text = advise({row: {"step": step, "peak": 97e9 if row == "lean" else 52e9} for row, step in steps.items()})
-    assert (found, "quantized_2bit" in text) == (name, named)
-    assert ("97 GB" in text and "52 GB" in text) == (named and name == "lean")
+    assert strategy in planned(capsys, arguments)["recommendation"].lower()
+    assert lines_to_copy(capsys, arguments) == [f'Trainer(strategy="{strategy}")']
+    assert strategy in StrategyRegistry
 
 
 SLOW_LINK = "--params 7e9 --step-ms 3000 --workers 2 --bandwidth 1gbit"
@@ -428,10 +432,11 @@ def test_measuring_quantized_replaces_only_the_time_of_its_kernels_for_cpus(monk
     measured = Cost(1e-3, COMPUTATION["quantized"][1] / 1e9 + 7e-9)
     monkeypatch.setattr(sync_cost, "measure_cost", lambda *_: measured)
     _, given = parse([*COMMAND, "--step-ms", "10s", "--measure", "--device", "cpu"])
-    costs, _ = find_costs(given, ["ddp", "quantized", "Quantized(8)"])
+    costs, _ = find_costs(given, ["ddp", "ddp_16bit", "quantized", "Quantized(8)"])
     per_sync, per_parameter = costs_on("cpu", given.params)["quantized"]
     assert costs["quantized"] == costs["Quantized(8)"] == pytest.approx((per_sync, per_parameter + 7e-9))
     assert costs["ddp"] == measured
+    assert measured.per_parameter < costs["ddp_16bit"].per_parameter < 2 * measured.per_parameter
     monkeypatch.setattr("lightning_slowmo.plan.own_device", lambda _: "cuda:0")
     assert find_costs(given, ["quantized"])[0]["quantized"] == costs_on("gpu", given.params)["quantized"]
 
@@ -467,9 +472,9 @@ def test_the_exchange_within_a_node_counts_only_for_whole_models_on_several_node
     assert pcie["interconnect"] is None
 
 
-def test_a_link_may_have_no_latency(capsys):
-    main([*COMMAND, "--latency", "0", "--json"])
-    assert json.loads(capsys.readouterr().out)["inputs"]["latency"] == 0
+@pytest.mark.parametrize(("link", "seconds"), [("10gbit", 2e-4), ("100gbit", 50e-6), ("100gbit --latency 0", 0)])
+def test_the_round_trip_is_the_given_one_or_depends_on_the_link(link, seconds, capsys):
+    assert planned(capsys, f"{TABLES} --bandwidth {link}")["inputs"]["latency"] == seconds
 
 
 @pytest.mark.parametrize(
@@ -481,6 +486,8 @@ def test_a_link_may_have_no_latency(capsys):
         ([*COMMAND, "--params", "nan"], "--params: must be a number above 0"),
         ([*COMMAND, "--bandwidth", "2,5 Gbit/s"], "--bandwidth: must have no comma"),
         ([*COMMAND, "--step-ms", "0"], "--step-ms: must be a number above 0"),
+        ([*COMMAND, "--tables", "85"], "--tables: must be a number from 0 to 1, or in percent"),
+        ([*COMMAND, "--tables", "12M"], "--tables: must be a number from 0 to 1, or in percent"),
         ([*COMMAND, "--sync-every", "-1"], "--sync-every: "),
         (["--measure", "--params", "3M"], "--measure needs torchrun"),
     ],
@@ -535,5 +542,5 @@ def test_presets_that_overlap_get_the_measured_link_of_the_background_transfers(
 
 @pytest.mark.parametrize(("workers", "advised"), [(8, False), (32, True)])
 def test_dozens_of_workers_are_advised_to_try_a_lower_rate(capsys, workers, advised):
-    main(f"--params 25.6e6 --step-ms 170 --workers {workers} --bandwidth 1gbit".split())
+    main(f"--params 25.6e6 --step-ms 170 --workers {workers} --bandwidth 100mbit".split())
     assert ("half the rate" in capsys.readouterr().out) == advised

@@ -1,9 +1,10 @@
-"""The choice between ``ddp``, ``quantized`` and ``lean``: its limits, its measurements, and their picture."""
+"""The choice of a strategy: its limits, its measurements, and their picture."""
 
 import contextlib
 import io
 import json
 from collections.abc import Mapping, Sequence
+from functools import cache
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -16,10 +17,14 @@ from benchmarks.step_time.estimates import parameter_count
 from benchmarks.step_time.timing import ALONE
 from lightning_slowmo import plan
 from lightning_slowmo.colours import COLOURS
+from lightning_slowmo.costs.model import SIXTEEN_BITS
+from lightning_slowmo.costs.recommendation import SAFEST_FIRST
 from recipes.report.plots import STYLE
 
-LIMITS = {"ddp": 0.5, "quantized": 4.0, "lean": float("inf")}
-"""The longest float32 all-reduce, in steps, for which ``slowmo-plan`` typically advises each strategy on GPUs."""
+RESNET_50 = 25.6e6, 0.17, 4
+"""The parameters, the seconds per step and the workers for which the limits are estimated."""
+
+RANGE_COLOURS = COLOURS | {SIXTEEN_BITS: "#997700", "quantized_2bit": "#AA4499"}
 
 LINES = {"ddp": "o-", "quantized": "o-", "lean_at_first": "o--", "lean": "o-"}
 """The benchmark's rows, with the style of their lines."""
@@ -49,6 +54,23 @@ def planned(parameters: float, seconds: float, workers: int, bandwidth: float) -
     return json.loads(printed.getvalue())
 
 
+@cache
+def limits() -> dict[str, float]:
+    """Return the longest float32 all-reduce, in steps, for which ``slowmo-plan`` advises each setting but the last."""
+    found = {}
+    for name in SAFEST_FIRST[:-1]:
+        slow, fast = 1e7, 1e12
+        while fast > 1.01 * slow:
+            middle = (slow * fast) ** 0.5
+            if SAFEST_FIRST.index(planned(*RESNET_50, middle)["recommended"]) > SAFEST_FIRST.index(name):
+                slow = middle
+            else:
+                fast = middle
+        steps = planned(*RESNET_50, fast)["all_reduce_steps"]
+        found[name] = round(steps, 1 if steps < 2 else 0)
+    return found
+
+
 def links(rows: Sequence[Row]) -> list[Link]:
     """Return the measured links, fastest first."""
     (by_link,) = report.grouped(report.timings_of(rows)).values()
@@ -73,11 +95,12 @@ def draw(rows: Sequence[Row], path: Path, limits: Mapping[str, float]) -> None:
         axes.plot([link.steps for link in measured], ratios, style, color=colour, label=report.LABELS.get(row, row))
     start, last = measured[0].steps / 2, 2.5 * measured[-1].steps
     axes.set(xscale="log", yscale="log", xlim=(start, last))
-    for name, limit in limits.items():
-        end = min(limit, last)
-        axes.axvspan(start, end, color=COLOURS[name], alpha=0.1, linewidth=0)
+    for name in SAFEST_FIRST:
+        end, colour = limits.get(name, last), RANGE_COLOURS[name]
+        axes.axvspan(start, end, color=colour, alpha=0.1, linewidth=0)
         above = {"xy": ((start * end) ** 0.5, 1), "xycoords": ("data", "axes fraction"), "textcoords": "offset points"}
-        axes.annotate(f'take "{name}"', xytext=(0, 6), ha="center", color=COLOURS[name], weight="bold", **above)
+        label = {SIXTEEN_BITS: "16-bit\nhook", "quantized_2bit": "quantized\n_2bit"}.get(name, name)
+        axes.annotate(label, xytext=(0, 6), ha="center", color=colour, weight="bold", **above)
         start = end
     for axis, ticks in ((axes.xaxis, (0.1, 0.25, 0.5, 1, 2, 4, 10)), (axes.yaxis, (1, 1.5, 2, 3, 5, 10))):
         axis.set_ticks(ticks, [f"{tick:g}" for tick in ticks])

@@ -7,7 +7,7 @@ from benchmarks.accuracy.rows import TEN
 from benchmarks.result_rows import Row, grouped
 from benchmarks.step_time.estimates import LATENCY
 from benchmarks.step_time.timing import ALONE
-from docs.figures import accuracy, fine_tuning, gpu, jobs, parity, pretraining, speed, two_bits
+from docs.figures import accuracy, choice, fine_tuning, gpu, jobs, parity, pretraining, speed, two_bits
 from docs.figures.recipe_runs import published
 from docs.figures.tables import Estimate, estimate, in_percent, load, paired
 from lightning_slowmo.costs.model import costs_on, plan
@@ -18,6 +18,11 @@ STATISTICS = {"min": min, "median": median, "max": max}
 def _gap(rows: list[Row], strategy: str, baseline: str = "ddp") -> Estimate:
     runs = grouped(rows, "strategy")
     return paired(runs[strategy], runs[baseline], "value")
+
+
+def choice_limit(name: str) -> float:
+    """Return the longest float32 all-reduce, in steps, for which ``slowmo-plan`` advises a setting."""
+    return choice.limits()[name]
 
 
 # On a GPU -------------------------------------------------------------------------------------------------------------

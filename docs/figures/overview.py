@@ -8,21 +8,21 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from benchmarks.result_rows import Row
-from docs.figures import fine_tuning, gpu, pretraining, two_bits
+from docs.figures import choice, fine_tuning, gpu, pretraining, two_bits
 from docs.figures.tables import markdown, paired, versions_of, with_interval
 from lightning_slowmo.colours import COLOURS
 from recipes.report.plots import STYLE
 
 ADVICE = {
-    "quantized": "**try first**: Ethernet within a site, such as 10 Gbit/s",
-    "quantized_2bit": "slower links, without more memory",
+    "quantized": "**try first**: all-reduce of {ddp_16bit:g} to {quantized:g} steps",
+    "quantized_2bit": "{quantized:g} to {quantized_2bit:g} steps",
     "slowmo": "to follow SlowMo's paper",
-    "lean": "the slowest links, as between sites",
-    "ddp": "fast links, such as 100 Gbit/s",
-    "ddp_fp16": "",
+    "lean": "over {quantized_2bit:g} steps, as between sites",
+    "ddp": "up to {ddp:g} steps",
+    "ddp_fp16": "{ddp:g} to {ddp_16bit:g} steps",
     "ddp_powersgd": "",
 }
-"""The strategies that are shown, and when to take each."""
+"""The strategies that are shown, and when to take each, with fields for :func:`choice.limits`."""
 
 ON_GPU = {"ddp_fp16": "bf16_hook", "ddp_powersgd": "powersgd"}
 """The names that torch's hooks have in the GPU's rows."""
@@ -69,7 +69,7 @@ def table() -> str:
         name = row["strategy"]
         speedups = on_gpu.get(ON_GPU.get(name, name), ""), on_cpus[name]
         losses = (with_interval(*row[task], 1, "+") if row[task] else "" for task in ("fine-tuning", "pretraining"))
-        lines.append((LABELS[name], ADVICE[name], *speedups, *losses))
+        lines.append((LABELS[name], ADVICE[name].format_map(choice.limits()), *speedups, *losses))
     headings = "strategy", "when to take it", "GPU speed-up, 10 Gbit/s", "CPU speed-up, 1 Gbit/s"
     text = markdown((*headings, "fine-tuning loss", "pretraining loss"), lines, labels=2)
     timed_on_cpus = versions_of([*fine_tuning.timed(), *fine_tuning.timed("two_bits")])

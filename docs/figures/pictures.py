@@ -52,7 +52,7 @@ def pictures() -> dict[Path, Picture]:
     """Return the pictures by their files."""
     return {
         IMAGES / "overview.png": Picture(overview.draw, overview.figures()),
-        IMAGES / "choice.png": Picture(choice.draw, _of_last_machine("speed/choice"), {"limits": choice.LIMITS}),
+        IMAGES / "choice.png": Picture(choice.draw, _of_last_machine("speed/choice"), {"limits": choice.limits()}),
         IMAGES / "step_time.png": Picture(_draw_step_time, _of_last_machine("speed/step_time")),
         IMAGES / "stragglers.png": Picture(_draw_stragglers, load("speed/stragglers")),
     }

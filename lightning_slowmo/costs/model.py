@@ -26,8 +26,12 @@ EXCHANGES: dict[str, Callable[[int], tuple[float, float]]] = {
 }
 """For n workers: the number of sequential messages, and the number of payloads that a worker sends."""
 
+SIXTEEN_BITS = "ddp_16bit"
+"""The row of DDP with torch's hook for bfloat16 or float16."""
+
 ROWS = {
     "ddp": (1, "all-reduce", 4.0, 0.0),
+    SIXTEEN_BITS: (1, "all-reduce", 2.0, 0.0),
     "allreduce": (1, "all-reduce", 4.0, 0.0),
     "quantized": (1, "two-shot", 0.531, 0.0),
     "quantized_2bit": (1, "two-shot", 0.297, 0.0),
@@ -122,6 +126,9 @@ _GPUS_PER_NODE = 8
 _BUCKET_COPIES = 16
 """The bytes of memory traffic per parameter for copying the gradients into their buckets and back."""
 
+_CONVERSION_PASSES = 4
+"""The float32 passes over the model in which torch's 16-bit hook converts, divides and restores the gradients."""
+
 _HOOK_ON_CPU = 2e-3, 10e-9, 0.42
 """The seconds per bucket and per parameter that ``quantized`` takes beyond its kernels on a 2 GHz Xeon, and the largest
 share of a step that its passes over the parameters take: a step makes such passes too, so a short one shows a fast CPU.
@@ -161,9 +168,6 @@ AT_FIRST = {"lean": (6, 1200)}
 RECOMMENDED = "lean"
 """The preset with local steps to try first; :doc:`choosing` says why."""
 
-BY_ACCURACY = "ddp", "quantized", RECOMMENDED
-"""The strategies that ``slowmo-plan`` chooses from, the most accurate first."""
-
 INITIAL_WINDOW, LARGEST_WINDOW = 14_480, 2 * 2**20
 """The bytes in flight on a connection: after a pause, when TCP restarts its slow start, and at most."""
 
@@ -186,34 +190,46 @@ FREE = Cost(0.0, 0.0)
 
 
 def costs_on(
-    device: Literal["cpu", "gpu"], params: float = 1, sharded: bool = False, step: float = inf
+    device: Literal["cpu", "gpu"], params: float = 1, sharded: bool = False, step: float = inf, touched: float = 1.0
 ) -> dict[str, Cost]:
     """Return each preset's cost: measured for a CPU, and estimated for a GPU. DDP gets that of ``allreduce``.
 
     The cost of ``quantized`` depends on the number of a process's parameters, on whether they are shards, and on a
-    CPU also on the seconds of a step.
+    CPU also on the seconds of a step. It quantizes only the ``touched`` share of the parameters, which leaves out the
+    rows of embedding tables that have no gradient.
     """
     costs = {
         name: Cost(ms / 1e3, ns / 1e9 if device == "cpu" else 4 * passes / GPU_BYTES_PER_SECOND)
         for name, (ms, ns, passes) in COMPUTATION.items()
     }
-    hooks = {name: _hook_cost(name, device, params, sharded, step) for name in HOOKS}
-    return {"ddp": costs["allreduce"], **costs, **hooks}
+    hooks = {name: _hook_cost(name, device, params, sharded, step, touched) for name in HOOKS}
+    return {"ddp": costs["allreduce"], SIXTEEN_BITS: in_16_bits(costs["allreduce"]), **costs, **hooks}
+
+
+def in_16_bits(ddp: Cost) -> Cost:
+    """Return the cost of DDP with torch's 16-bit hook, given that of DDP."""
+    return Cost(ddp.per_sync, ddp.per_parameter * (1 + _CONVERSION_PASSES / COMPUTATION["allreduce"][2]))
 
 
 def _hook_cost(
-    name: str, device: Literal["cpu", "gpu"], params: float, sharded: bool, step: float, kernels: float | None = None
+    name: str,
+    device: Literal["cpu", "gpu"],
+    params: float,
+    sharded: bool,
+    step: float,
+    touched: float,
+    kernels: float | None = None,
 ) -> Cost:
     """Return the cost of one of :data:`HOOKS`; on a CPU optionally with its ``kernels``' seconds per parameter."""
     per_sync, buckets = COMPUTATION["allreduce"][0] / 1e3, hook_buckets(params, device)
     if device == "gpu":
         launches, collectives, traffic = _HOOK_ON_GPU["shards" if sharded else "nodes"]
         per_bucket = launches * _LAUNCH + collectives * _COLLECTIVE
-        return Cost(per_sync + per_bucket * buckets, (_BUCKET_COPIES + traffic) / GPU_BYTES_PER_SECOND)
+        return Cost(per_sync + per_bucket * buckets, (_BUCKET_COPIES + touched * traffic) / GPU_BYTES_PER_SECOND)
     (per_bucket, rest, share), expected = _HOOK_ON_CPU, COMPUTATION["quantized"][1] / 1e9
     scale = min(1.0, share * step / ((rest + expected) * params))
     kernels = scale * COMPUTATION[name][1] / 1e9 if kernels is None else kernels
-    return Cost(per_sync + per_bucket * buckets, scale * rest + kernels)
+    return Cost(per_sync + per_bucket * buckets, scale * rest + touched * kernels)
 
 
 def hidden_by_ddp(params: float) -> float:
@@ -297,6 +313,8 @@ def plan(
     *,
     node_bandwidth: float | None = None,
     bits: int = 4,
+    per_parameter: Mapping[str, float] | None = None,
+    touched: float = 1.0,
     names: Iterable[str] = TRAFFIC,
 ) -> dict[str, dict[str, float]]:
     """Estimate each preset's step time and bytes sent per worker and step, fastest first.
@@ -305,8 +323,9 @@ def plan(
     ones, and ``at_first`` uses the initial periods. ``costs``, such as those of :func:`costs_on`, are added to
     ``step``; leave them out if that contains the syncs' computation. With a ``node_bandwidth``, workers are nodes of
     eight GPUs, each of which sends that many bits per second to the others. It counts only for ``quantized``: DDP's
-    all-reduce within a node is a part of ``step``. ``bits`` are those of ``quantized``, and ``names`` the presets to
-    estimate. See :func:`seconds` for the other arguments.
+    all-reduce within a node is a part of ``step``. ``bits`` are those of ``quantized``, ``per_parameter`` overrides
+    the payload bytes per parameter, ``touched`` is as in :func:`costs_on`, and ``names`` are the presets to estimate.
+    See :func:`seconds` for the other arguments.
 
     Example:
         >>> plan(1e6, step=0.1, workers=2, bandwidth=32e6, latency=0)["slowmo"]
@@ -320,18 +339,19 @@ def plan(
             every = min(every, AT_FIRST[name][0])
         messages, payloads = EXCHANGES[exchange](workers)
         between = max(1, default // PARTS[name]) if name in PARTS else every  # the same in all stages
-        hidden = hidden_by_ddp(params) if name == "ddp" else HIDDEN.get(name, 0)
+        hidden = hidden_by_ddp(params) if name in ("ddp", SIXTEEN_BITS) else HIDDEN.get(name, 0)
         cost = costs[name] if costs and workers > 1 else FREE
         streamed = name.startswith("lean")
         if name == "quantized" and bits == 8:
             payload = _PAYLOAD_OF_8_BITS
-        elif name == "lean_auto":
+        payload = (per_parameter or {}).get(name, payload)
+        if name == "lean_auto":
             transfer = seconds(0, payloads * payload * params, messages, 1, 0, *link)
             every, hidden = choose([Timing(step, transfer, cost.per_step(params, 1, 1), messages * latency)], 0, 0)
             between = sync_interval(every, hidden)
         sent = (counted or {}).get(name, payloads * payload * params / every)
         computing = step + cost.per_step(params, every, between)
-        hook = _hook_arguments(params, sent, workers, node_bandwidth) if name in HOOKS else {}
+        hook = _hook_arguments(touched * params, sent, workers, node_bandwidth) if name in HOOKS else {}
         estimate = seconds(computing, sent, messages, between, hidden, *link, every / between, streamed, **hook)
         rows[name] = {"step": estimate, "sent": sent}
     return dict(sorted(rows.items(), key=lambda row: row[1]["step"]))

@@ -73,6 +73,15 @@ def count(text: str) -> int:
     return round(number)
 
 
+def share(text: str) -> float:
+    """Parse a share from 0 to 1: ``0.85``, ``85%``."""
+    wanted = "from 0 to 1, or in percent, such as 0.85 or 85%"
+    number = _read(text, {"": 1.0, "%": 0.01}.get, wanted, zero=True)
+    if number > 1:
+        raise Unreadable(f"must be a number {wanted}, got {text!r}")
+    return number
+
+
 def address(text: str) -> tuple[str, int]:
     """Parse a host and port: ``node0:29400``, ``10.0.0.1:29400``, ``[::1]:29400``, ``tcp://node0:29400``."""
     try:

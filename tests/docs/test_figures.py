@@ -1,19 +1,31 @@
 """The tables and pictures of the README and the manual follow from the result rows."""
 
-import json
 import re
 import shutil
+from itertools import pairwise
 
 import pytest
 from packaging.version import Version
 
 from benchmarks.accuracy import side_by_side
 from benchmarks.result_rows import append_row, grouped, read_rows
-from docs.figures import FIGURE, PASSAGE, accuracy, fine_tuning, gpu, overview, pages, regenerated, speed, tables
+from docs.figures import (
+    FIGURE,
+    PASSAGE,
+    accuracy,
+    choice,
+    fine_tuning,
+    gpu,
+    overview,
+    pages,
+    regenerated,
+    speed,
+    tables,
+)
 from docs.figures.pictures import IMAGES, pictures
 from docs.figures.tables import load
-from lightning_slowmo import plan
 from lightning_slowmo.costs.model import PEAK
+from lightning_slowmo.costs.recommendation import SAFEST_FIRST
 from tests.docs.pages import PAGES, RESULT_PAGES, ROOT, unpadded
 
 TEXTS = {page: page.read_text(encoding="utf-8") for page in PAGES + RESULT_PAGES}
@@ -188,22 +200,14 @@ def test_the_tables_find_the_rows_that_the_accuracy_benchmark_appends(results, c
     assert "| slowmo | 0.032 | {} | {} |".format(*cells) in capsys.readouterr().out
 
 
-@pytest.mark.parametrize(
-    ("link", "arguments"),
-    [
-        ("100 Gbit/s", "--workers 4 --bandwidth 100gbit"),
-        ("such as 10 Gbit/s", "--workers 4 --bandwidth 10gbit"),
-        ("between sites", "--workers 2 --bandwidth 100mbit --latency 30ms"),
-    ],
-)
-def test_the_readme_names_the_strategy_that_the_planner_recommends_for_resnet_50(link, arguments, capsys):
-    plan.main(f"--params 25.6e6 --step-ms 170 {arguments} --json".split())
-    recommended = json.loads(capsys.readouterr().out)["recommended"]
-    assert [name for name, when in overview.ADVICE.items() if link in when] == [recommended]
-
-
-def test_the_readme_advises_no_other_link():
-    assert sorted(re.findall(r"\d+(?= Gbit/s| or \d)", " ".join(overview.ADVICE.values()))) == ["10", "100"]
+@pytest.mark.parametrize("run", [choice.RESNET_50, (124e6, 0.8, 2), (1e9, 6.0, 16)])
+def test_the_planner_recommends_each_setting_in_the_middle_of_the_manuals_range(run):
+    parameters, seconds, workers = run
+    limits = [*choice.limits().values()]
+    bits = 32 * parameters * 2 * (workers - 1) / workers
+    middles = [(start * end) ** 0.5 for start, end in pairwise([limits[0] / 4, *limits, 4 * limits[-1]])]
+    recommended = [choice.planned(*run, bits / (steps * seconds))["recommended"] for steps in middles]
+    assert recommended == [*SAFEST_FIRST]
 
 
 def test_the_planner_assumes_the_measured_peak_memory():
