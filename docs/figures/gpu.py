@@ -1,4 +1,4 @@
-"""What a GPU has run: the rows of ``make gpu``. Each card has tables of its own, and sentences are of the last one."""
+"""What a GPU has run, from rows like ``make gpu``'s. Each card has its own tables; sentences are of the last."""
 
 from collections import Counter
 from collections.abc import Callable, Iterable
@@ -12,7 +12,7 @@ from benchmarks.gpu.link import LATENCY
 from benchmarks.gpu.programs import BASELINE
 from benchmarks.result_rows import Row, grouped
 from docs.figures.tables import code_of, load, markdown
-from lightning_slowmo.costs.model import costs_on, plan
+from lightning_slowmo.costs.model import SIXTEEN_BITS, costs_on, plan
 
 LABELS = {
     ALONE: "training alone",
@@ -28,17 +28,22 @@ LABELS = {
 }
 MODELS = {"gpt2": "GPT-2", "gpt2_short": "GPT-2, short steps", "gpt_1b": "GPT of 1.1 B", "resnet50": "ResNet-50"}
 
-PLANNED = {name: name for name in ("ddp", "quantized", "quantized_2bit", "slowmo", "lean")} | {"lean_settled": "lean"}
+PLANNED = {
+    **{name: name for name in ("ddp", "quantized", "quantized_2bit", "slowmo", "lean")},
+    "bf16_hook": SIXTEEN_BITS,
+    "lean_settled": "lean",
+}
 """The preset of ``slowmo-plan`` for each strategy that has one."""
 
 
 NO_PROGRAMS = "The ordinary programs have run only on CPUs."
 
 OF_SUMMARIES = (
-    "Each cell is a single timing, taken after a profiler had run, so the host's share is an upper bound. `ddp` ran as "
-    "a Python hook, and the peaks below PowerSGD's may include 1 GB that it left."
+    "These rows are not from `make gpu`, but from an earlier script with the same method, which is not in the "
+    "repository. Each cell is a single timing, taken after a profiler had run, so the host's share is an upper bound. "
+    "`ddp` ran as a Python hook, and the peaks after PowerSGD's may be 1 GB too high."
 )
-"""The limits of the step times that are stored as summaries."""
+"""The source and the limits of the step times that are stored as summaries."""
 
 
 def _current(part: str, *columns: str) -> dict[str, list[Row]]:
