@@ -43,11 +43,18 @@ jobs:
     timeout-minutes: 120
     steps:
       - uses: actions/checkout@v4
+        with: {fetch-depth: 2}  # a pull request is checked out as a merge, whose first parent is its base
       - uses: actions/setup-python@v5
         with: {python-version: "3.15"}
       - run: make docs
+      - name: Run the manual's code and the examples, if a pull request changes them or the public names
+        if: github.event_name == 'pull_request'
+        run: |
+          git diff --quiet HEAD^ HEAD -- '*.md' ':!CHANGELOG.md' ':!recipes/results/*/*' examples \
+            tests/docs tests/examples tests/compat/public_names.txt && exit
+          make docs-test examples
       - run: make docs-test examples
-        if: github.event_name != 'schedule' && github.event_name != 'workflow_dispatch'  # or test-long-manual runs them
+        if: github.event_name == 'push'  # the weekly run has them in test-long-manual
       - uses: actions/upload-artifact@v4
         with: {name: site, path: site}
       - uses: actions/upload-pages-artifact@v3
@@ -76,7 +83,7 @@ jobs:
       matrix:
         target:
           [ci-strategies, ci-recipes, ci-library, test-long-manual, test-long-recipes, test-long-library,
-           mutations, faults-fixed, faults-elastic, goodput, oracle, combinations]
+           coverage, mutations, faults-fixed, faults-elastic, goodput, oracle, combinations]
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
