@@ -19,6 +19,7 @@ from functools import cache, partial
 from logging.handlers import BufferingHandler
 from pathlib import Path
 from typing import Any, NamedTuple
+from unittest.mock import patch
 
 import lightning as L
 import torch
@@ -30,6 +31,7 @@ from benchmarks.hosts.network import FAST, Network
 from benchmarks.hosts.training import Hosts, loader_of
 from benchmarks.printed_table import printed_table
 from benchmarks.result_rows import add_out_argument, append_row
+from lightning_slowmo.runtime import time_split
 
 HOSTS, STEPS, SETTLED_STEPS = 2, 60, 36
 
@@ -86,13 +88,17 @@ class Situation:
 
 
 class Result(NamedTuple):
-    """A rank's seconds per step and per settled step, its bytes per step, its reported shares, and its explanation."""
+    """A rank's seconds per step and per settled step, its bytes per step, its reported shares, and its explanation.
+
+    ``advice_inputs`` has the arguments of the explanation's advice, if it has any.
+    """
 
     step: float
     settled: float
     sent: float
     reported: list[float]
     said: str
+    advice_inputs: dict[str, Any]
 
 
 class Sleeper(L.LightningModule):
@@ -134,7 +140,12 @@ def train(hosts: Hosts, rank: int, situation: Situation) -> Result:
     torch.manual_seed(rank)
     loader = loader_of([model.batch() for _ in range(STEPS * model.accumulation)])
     row = Row(lambda: situation.strategy)
-    report = hosts.fit(module, loader, row, STEPS, accumulate_grad_batches=model.accumulation).strategy.report
+    with patch.object(time_split, "advice", wraps=time_split.advice) as advice:
+        report = hosts.fit(module, loader, row, STEPS, accumulate_grad_batches=model.accumulation).strategy.report
+    inputs = {}
+    if advice.called:
+        setting, step = advice.call_args.args
+        inputs = {"setting": asdict(setting), "measured": step._asdict()}
     parts = report.computing_seconds, report.rank_wait_seconds, report.link_wait_seconds
     ends = module.ends[model.accumulation - 1 :: model.accumulation]
     return Result(
@@ -143,6 +154,7 @@ def train(hosts: Hosts, rank: int, situation: Situation) -> Result:
         sent=report.payload_bytes / STEPS,
         reported=[part / sum(parts) for part in parts],
         said=" ".join(text for line in lines.buffer if (text := line.getMessage()).startswith("In all")),
+        advice_inputs=inputs,
     )
 
 
@@ -198,7 +210,7 @@ def follow_advice(out: Path, models: Sequence[str]) -> None:
                 after = measure(replace(situation, strategy=found[1]))[0]
                 gain = round(before.settled / after.settled, 2)
                 row |= {"advised": found[1], "estimated_gain": float(found[2]), "gain": gain}
-            append_row(out, row)
+            append_row(out, row | before.advice_inputs)
             print_row(model, str(row["advised"]), f"{situation.rate / 1e6:g}", row["estimated_gain"], row["gain"])
 
 
