@@ -96,7 +96,7 @@ def test_the_gain_starts_a_period_after_the_warm_up(workers):
 
 
 def descend(size, algorithm, gradient, steps, table=False):
-    """Return a matrix or an embedding table after steps of Adam with ``gradient(rank, step)``."""
+    """Return the workers' matrix or embedding table after 30 and all steps of Adam with ``gradient(rank, step)``."""
 
     def run(workers):
         layer = nn.Embedding.from_pretrained(torch.zeros(16, 24, dtype=torch.float64), freeze=False)
@@ -104,12 +104,15 @@ def descend(size, algorithm, gradient, steps, table=False):
         optimizer = torch.optim.Adam([p], 1e-4)
         engine = Engine(algorithm, [optimizer], workers, layer if table else None)
         for step in range(steps):
+            if step == 30:
+                with engine.consensus():
+                    early = p.detach().clone()
             p.grad = torch.tensor(gradient(workers.rank, step))
             engine.after_backward()
             optimizer.step()
             engine.after_step()
         engine.finish()
-        return p.detach().numpy()
+        return torch.stack([early, p.detach()]).numpy()
 
     return simulate(size, run)[0]
 
@@ -123,12 +126,15 @@ def test_a_steady_descent_makes_the_progress_of_ddp_and_no_more(noise, table):
     def gradient(rank, step):
         return slope + noise * normal((16, 24), 2, rank, step)
 
-    def progress(algorithm):
+    def mean_gradient(_, step):
+        return np.mean([gradient(rank, step) for rank in range(8)], 0)
+
+    def progress(algorithm, size=8, gradient=gradient):
         """Return that of the steps after the first pause, which lasts for five syncs."""
-        before, after = (descend(8, algorithm, gradient, steps, table) for steps in (30, 96))
+        before, after = descend(size, algorithm, gradient, 96, table)
         return -np.vdot(slope, after - before)
 
-    ddp = progress("allreduce")
+    ddp = progress("allreduce", 1, mean_gradient)
     assert 0.8 * ddp < progress(Lean()) < 1.1 * ddp
     assert progress(Lean(match_progress=False)) < 0.75 * ddp
 
