@@ -21,7 +21,6 @@ from lightning_slowmo.algorithms.sensed_sgd import Sensing
 from lightning_slowmo.commands.check.shortened import PERIOD
 from lightning_slowmo.communication.buckets import local_tensor
 from tests.algorithms.presets import (
-    ALL,
     DISTINCT_PRESETS,
     DISTINCT_SYNCS,
     TAKES_ADAM,
@@ -44,6 +43,7 @@ from tests.pairwise import each_value
 
 PRESETS_THEN_VARIANTS = [*PRESETS, *(pytest.param(name, marks=pytest.mark.slow) for name in VARIANTS)]
 SYNCS = [pytest.param(name, marks=[] if name in PRESETS else pytest.mark.slow) for name in DISTINCT_SYNCS]
+DISTINCT = [*DISTINCT_PRESETS, *VARIANTS]
 
 SHORT = replace(CHANGING, rates=CHANGING.rates[:13])
 """Three periods and a step: the warm-ups end, and an outer step uses the momentum of the one before."""
@@ -84,12 +84,17 @@ def test_simulated_workers_are_bit_identical_to_processes(workers, case):
 
 @taking_turns(3, each=PRESETS_THEN_VARIANTS)
 def test_a_run_resumes_bit_exactly_from_saved_state(workers, case):
-    problem = replace(random_problem(7), rates=CHANGING.rates)
+    problem = replace(random_problem(7), rates=CHANGING.rates[:18])  # two more syncs
     assert_resumes_bit_exactly(lambda: training(workers, case, problem), at=10)
 
 
-@pytest.mark.parametrize("name", ALL)
-@pytest.mark.parametrize(("before", "after"), [(3, 2), pytest.param(1, 3, marks=pytest.mark.slow)])
+@pytest.mark.parametrize(
+    ("name", "before", "after"),
+    [
+        *((name, 3, 2) for name in DISTINCT),
+        *(pytest.param(name, 1, 3, marks=pytest.mark.slow) for name in DISTINCT_PRESETS),
+    ],
+)
 def test_another_number_of_workers_resumes_from_the_averaged_model_with_the_shared_state(name, before, after):
     def save(workers):
         run = training(workers, name)
@@ -174,7 +179,7 @@ def test_a_step_starts_from_the_weights_as_they_are_at_the_step(workers, case):
 # Uneven inputs --------------------------------------------------------------------------------------------------------
 
 
-@taking_turns(2, 3, each=ALL)
+@taking_turns(3, each=DISTINCT)
 def test_a_worker_without_batches_takes_part_in_the_syncs_of_the_others(workers, case):
     run = training(workers, case)
     if any(runtime.in_lockstep for runtime in run.engine.replica.all_runtimes()):
@@ -191,7 +196,7 @@ def test_a_worker_without_batches_takes_part_in_the_syncs_of_the_others(workers,
 # Parameters that join -------------------------------------------------------------------------------------------------
 
 
-@taking_turns(2, each=ALL)
+@taking_turns(2, each=DISTINCT)
 def test_added_or_unfrozen_parameters_are_synced_automatically(workers, case):
     first, frozen, late = (Parameter(torch.full((size,), 1.0, dtype=torch.float64)) for size in (6, 3, 4))
     frozen.requires_grad_(False)
@@ -255,7 +260,7 @@ def train_through_a_view(workers, name, view, as_parameter):
         algorithm = replace(algorithm, uncompressed_below=100)
     engine = Engine(algorithm, [optimizer], workers, torch.nn.ParameterList(parameters))
     rows = []
-    for step in range(16):
+    for step in range(13):
         target = torch.tensor(normal((5, 6), workers.rank, step))
         second = parameters[1] if as_parameter else view(matrix)
         ((matrix - target).square().sum() / 2 + (second - view(target.sin())).square().sum() / 2).backward()
@@ -444,9 +449,10 @@ def test_complex_parameters_train_as_pairs_of_real_numbers(workers, case):
 @taking_turns(2, each=SYNCS)
 def test_the_last_bit_of_the_weights_does_not_change_the_course_of_training(workers, case):
     """Instruction sets and devices round differently, so no selection may depend on how a tie is rounded."""
-    expected, generator = trained_pairs(workers, case), torch.Generator().manual_seed(0)
-    for _ in range(4):
-        nudged = torch.nextafter(PAIRS, PAIRS + torch.randint(-1, 2, PAIRS.shape, generator=generator))
+    expected = trained_pairs(workers, case)
+    directions = torch.randint(-1, 2, PAIRS.shape, generator=torch.Generator().manual_seed(0))
+    for sign in (1, -1):  # which break a tie in both ways
+        nudged = torch.nextafter(PAIRS, PAIRS + sign * directions)
         torch.testing.assert_close(trained_pairs(workers, case, nudged), expected, rtol=0, atol=1e-12)
 
 

@@ -40,9 +40,11 @@ def cases(workers):
     """What is tried with so many workers."""
     found = {name: Gossip(name) for name in topology.NAMES if fits(name, workers)}
     found |= {f"{name}, one late": Gossip(name, overlap=1) for name in ("one_peer_exponential", "star")}
+    found["random, three late"] = Gossip("random_matching", overlap=3)
+    if workers > 3:  # more workers change the named graphs, and not the rules below
+        return found
     found |= {
         "dpsgd": PRESETS["dpsgd"],
-        "random, three late": Gossip("random_matching", overlap=3),
         "star, metropolis": Gossip("star", mixing="metropolis", push_sum=False),
         "star, combine first": Gossip("star", order="combine_while_adapt"),
         "ring, combine first, one late": Gossip("ring", order="combine_while_adapt", overlap=1),

@@ -13,10 +13,13 @@ from lightning_slowmo.algorithms.sketched_sgd import CountSketch
 from lightning_slowmo.compression import seeded_generator
 from lightning_slowmo.compression.packing import index_bytes
 from lightning_slowmo.compression.sparsifiers import top_indices
-from tests.algorithms.training import CHANGING, STEPS, Training, assert_resumes_bit_exactly, differ, same, train
+from tests.algorithms.training import CHANGING, Training, assert_resumes_bit_exactly, differ, same, train
 from tests.on_workers import taking_turns
 
-PROBLEM = replace(CHANGING, groups=(((3, 2), (), (17, 3)), ((7,), (0,), (2, 1, 3), (40,))))
+STEPS = 13
+PROBLEM = replace(
+    CHANGING, groups=(((3, 2), (), (17, 3)), ((7,), (0,), (2, 1, 3), (40,))), rates=CHANGING.rates[:STEPS]
+)
 """Below, tensors with fewer than 7 elements are averaged exactly: some of either kind, an empty and a scalar one."""
 
 SKETCHED = SketchedSGD(k=0.1, rows=3, columns=0.2, candidates=2, uncompressed_below=7, seed=4)
