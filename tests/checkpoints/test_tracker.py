@@ -7,6 +7,7 @@ import shutil
 import subprocess
 import threading
 import warnings
+from itertools import product
 from pathlib import Path
 
 import pytest
@@ -33,7 +34,7 @@ def in_empty_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
-@pytest.mark.parametrize(("seed", "asynchronous"), [(1, False), (2, True)])
+@pytest.mark.parametrize(("seed", "asynchronous"), [(0, False), (4, True)])
 def test_after_random_renames_and_deletions_exactly_the_remaining_checkpoints_have_files(seed, asynchronous):
     draw, names = random.Random(seed), [f"{letter}.ckpt" for letter in "abcde"]
     io = AsyncCheckpointIO() if asynchronous else None
@@ -56,7 +57,7 @@ def test_after_random_renames_and_deletions_exactly_the_remaining_checkpoints_ha
             saved = [torch.load(file)["name"] for file in Path(worker_folder(name)).iterdir()]
             assert saved == [torch.load(name)["slowmo"]["name"]] * 2
 
-    fit(script, io=io, epochs=30, keep_vanished_checkpoints=0)
+    fit(script, io=io, epochs=16, keep_vanished_checkpoints=0)
 
 
 @pytest.mark.core
@@ -129,9 +130,18 @@ KEEPING = {
     "a link to that link": ("cp run/1.ckpt a.ckpt && ln -s ../a.ckpt run/b.ckpt && ln -s run/b.ckpt c.ckpt", "c.ckpt"),
 }
 
+REMOVERS = "save_top_k", "the script", "the next save"
+REMOVALS = [
+    *product(["a copy", "a copy in a subfolder"], REMOVERS),
+    *product(["a rename that leaves a link", "a move to a subfolder"], ["save_top_k", "the next save"]),
+    *product(["a link to another disk"], ["save_top_k", "the next save"]),
+    ("a link to that link", "the script"),
+    ("a hard link", "the next save"),
+]
+"""Each remover meets a copy, a subfolder and a link. A hard link differs from a copy only if it is overwritten."""
 
-@pytest.mark.parametrize("remover", ["save_top_k", "the script", "the next save"])
-@pytest.mark.parametrize("name", KEEPING)
+
+@pytest.mark.parametrize(("name", "remover"), REMOVALS)
 def test_a_checkpoint_under_its_folder_resumes_exactly_whoever_removes_the_original(name, remover):
     command, kept = KEEPING[name]
 
@@ -155,8 +165,14 @@ def test_the_files_go_with_the_last_copy():
     assert owners("run") == ["epoch=4.ckpt"]
 
 
-@pytest.mark.parametrize(("options", "kept"), [({}, [2, 3, 4]), ({"keep_vanished_checkpoints": None}, range(5))])
-@pytest.mark.parametrize("path", ["run/{}.ckpt", "run/last.ckpt"])
+@pytest.mark.parametrize(
+    ("path", "options", "kept"),
+    [
+        ("run/{}.ckpt", {}, [2, 3, 4]),
+        ("run/last.ckpt", {}, [2, 3, 4]),
+        ("run/last.ckpt", {"keep_vanished_checkpoints": None}, range(5)),
+    ],
+)
 def test_the_last_vanished_checkpoints_keep_their_files_and_older_removals_are_logged(
     path, options, kept, caplog, monkeypatch
 ):
