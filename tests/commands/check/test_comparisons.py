@@ -1,5 +1,7 @@
 """The comparisons can fail: the shortened presets compress, and no limit admits a run that never syncs."""
 
+from functools import cache
+
 import pytest
 import torch
 
@@ -18,9 +20,10 @@ from tests.gpu.cases import CASES
 COMPRESSING = [name for name, preset in PRESETS.items() if getattr(preset, "compressor", None) or name in SETTINGS]
 
 
-def payload(algorithm):
+@cache
+def payload(name):
     def work(workers):
-        train(workers, algorithm, {}, "cpu", steps=10)
+        train(workers, shortened(name), {}, "cpu", steps=10)
         return workers.payload
 
     return together(Workers.simulated(2), work)[0]
@@ -28,16 +31,15 @@ def payload(algorithm):
 
 @pytest.mark.parametrize("name", COMPRESSING)
 def test_a_shortened_preset_compresses_within_ten_steps(name):
-    algorithm = shortened(name)
-    period = getattr(algorithm, "sync_every", 1)
-    uncompressed = payload(shortened("allreduce" if period == 1 else "local_sgd"))
-    assert 0 < payload(algorithm) < 0.9 * uncompressed
+    period = getattr(shortened(name), "sync_every", 1)
+    uncompressed = payload("allreduce" if period == 1 else "local_sgd")
+    assert 0 < payload(name) < 0.9 * uncompressed
 
 
 @pytest.mark.parametrize("name", CASES)
 def test_no_limit_admits_a_worker_that_runs_the_algorithm_alone(name):
     algorithm, options = CASES[name]
-    expected = together(Workers.simulated(3), lambda workers: train(workers, algorithm, options, "cpu"))[0]
+    expected = together(Workers.simulated(2), lambda workers: train(workers, algorithm, options, "cpu"))[0]
     alone, unsynced = train(Workers(), algorithm, options, "cpu"), train_without_syncs(algorithm, 0)
     limits = [EXACT, ROUNDED, *(limit_against_cpu(algorithm, dtype) or 0 for dtype in (torch.float64, torch.float32))]
     assert distance(alone, expected, unsynced) > max(limits)
