@@ -1,30 +1,32 @@
 """What earlier versions have saved opens whole: training continues as theirs did."""
 
 import json
-import re
 import shutil
-import warnings
-from contextlib import nullcontext
+from functools import cache
+from itertools import batched
 from pathlib import Path
-from unittest import mock
 
 import lightning as L
 import pytest
 import torch
 from packaging.version import Version
-from torch.distributed.tensor import DTensor
 from torch.utils._pytree import tree_map_only
 
 from lightning_slowmo.algorithms.sensed_sgd import SensedSGD, sensing_for, to_blocks
-from lightning_slowmo.algorithms.slowmo import SlowMoLoop
 from lightning_slowmo.engine.migrations.files import FORMAT
 from lightning_slowmo.engine.migrations.measurements import shortest_vector
 from lightning_slowmo.engine.migrations.shards import joined_states
-from lightning_slowmo.runtime.base import Runtime
 from tests.compat import runs
 from tests.compat.archives import VERSIONS, archive
-from tests.compat.earlier_rules import rules_of
-from tests.elastic.servers import rendezvous
+from tests.compat.continuations import (
+    WITH_THE_LAST_RATE,
+    resume,
+    resume_each,
+    resume_elastic,
+    resume_on_two_meshes,
+    resume_scaled,
+    resume_shards,
+)
 from tests.harness import run_trainers
 
 OTHER_NUMBERS = {"qprsgd": 8, "qprsgd_gossip": 8, "sketched_sgd": 7, "sensed_sgd": 7}
@@ -36,30 +38,17 @@ OTHER_LEVELS = {"divided means": 8}
 WITH_OTHER_RULES = "0.6", "0.7"
 """The versions whose runs of lean continue under today's rules, which show from the second step on."""
 
-FALLBACK = r"(?i)resum\w+ from (the averaged model|its weights|the edited weights)"
-"""Matches the warnings that a checkpoint cannot be resumed exactly."""
 
-WITH_THE_LAST_RATE = VERSIONS[: VERSIONS.index("0.6")]
-"""The versions in which SlowMo divided by a period's last learning rate."""
-
-
-def with_the_rate_of(version):
-    """Return a context in which SlowMo divides by the same learning rate as in a version.
-
-    Up to 0.5 that was a period's last rate, and now it is its mean. These runs have a decaying rate, so that is the one
-    intended difference.
-    """
-    if version not in WITH_THE_LAST_RATE:
-        return nullcontext()
-    return mock.patch.object(SlowMoLoop, "local_rates", Runtime.local_rates)
+@cache
+def saved_by(version):
+    """Return the cases in a version's archive."""
+    with archive(version) as files:
+        return {Path(name).stem for name in files.getnames() if name.endswith(".json")}
 
 
 def cases(among):
-    """Yield each version with those of the cases that it has saved."""
-    for version in VERSIONS:
-        with archive(version) as files:
-            saved = {Path(name).stem for name in files.getnames() if name.endswith(".json")}
-        yield from ((version, case) for case in among if case in saved)
+    """Return each version with those of the cases that it has saved."""
+    return [(version, case) for version in VERSIONS for case in among if case in saved_by(version)]
 
 
 def some_in_ci(among):
@@ -68,7 +57,7 @@ def some_in_ci(among):
     CI resumes SlowMo and lean from every version. Each other case it resumes from the first and the last version that
     has saved it, and from one in between, which differs from case to case.
     """
-    saved = [*cases(among)]
+    saved = cases(among)
     for number, case in enumerate(among):
         versions = [version for version, other in saved if other == case]
         between = versions[1:-1] or versions
@@ -85,17 +74,6 @@ def folders(tmp_path_factory):
         with archive(version) as files:
             files.extractall(folder, filter="data")
     return found
-
-
-def resume(folder, version, case, **options):
-    """Resume a checkpoint, which must not fall back to the averaged model, and return the results of the fit."""
-    if "quantized" in case and Version(version) < Version("0.18"):
-        options["bits"] = 4  # these versions store no precision, and a new run gives the table 8 bits
-    with warnings.catch_warnings(record=True) as caught, with_the_rate_of(version), rules_of(version):
-        warnings.simplefilter("always")
-        resumed = runs.fit(case, resume=f"{folder}/{case}.ckpt", **options)
-    assert not [str(w.message) for w in caught if re.search(FALLBACK, str(w.message))]
-    return resumed
 
 
 def assert_continues(folder, version, case, goes):
@@ -164,49 +142,44 @@ def test_the_sensing_matrix_of_0_2_is_known():
     torch.testing.assert_close(x @ torch.arange(8.0), table.square().sum())  # x is that vector's projection
 
 
-def resume_hierarchical(rank, folders):
-    return {(version, case): resume(folders[version], version, case) for version, case in cases(runs.HIERARCHICAL)}
-
-
 @pytest.fixture(scope="module")
 def hierarchical(folders):
     """The results of all hierarchical cases, by rank."""
-    return run_trainers(4, resume_hierarchical, folders)
+    return run_trainers(4, resume_each, folders, cases(runs.HIERARCHICAL))
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize(("version", "case"), [*cases(runs.HIERARCHICAL)])
+@pytest.mark.parametrize(("version", "case"), cases(runs.HIERARCHICAL))
 def test_workers_of_two_processes_continue_as_in_the_version_that_saved_them(folders, hierarchical, version, case):
     for results in hierarchical:
         assert_continues(folders[version], version, case, results[version, case])
 
 
-def resume_elastic(rank, folder, version):
-    with rendezvous() as (host, port):
-        return resume(folder, version, runs.ELASTIC, rendezvous=f"{host}:{port}")
+SAVED_ELASTIC, SAVED_QUANTIZED = (VERSIONS[VERSIONS.index(since) :] for since in ("0.7", "0.12"))
+
+
+@pytest.fixture(scope="module")
+def elastic(folders):
+    """The results of the elastic worker, by version."""
+    return run_trainers(1, resume_elastic, folders, SAVED_ELASTIC)[0]
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize("version", VERSIONS[VERSIONS.index("0.7") :])
-def test_an_elastic_worker_continues_as_in_the_version_that_saved_it(folders, version):
-    resumed = run_trainers(1, resume_elastic, folders[version], version)[0]
-    assert_continues(folders[version], version, runs.ELASTIC, resumed)
+@pytest.mark.parametrize("version", SAVED_ELASTIC)
+def test_an_elastic_worker_continues_as_in_the_version_that_saved_it(folders, elastic, version):
+    assert_continues(folders[version], version, runs.ELASTIC, elastic[version])
 
 
-def resume_quantized(rank, folder, version):
-    return resume(folder, version, runs.QUANTIZED)
+@pytest.fixture(scope="module")
+def quantized(folders):
+    """The results of rank 0, by version and case. DDP ends with each rank's own buffers."""
+    return run_trainers(2, resume_each, folders, [(version, runs.QUANTIZED) for version in SAVED_QUANTIZED])[0]
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize("version", VERSIONS[VERSIONS.index("0.12") :])
-def test_quantized_processes_continue_with_the_rounding_of_the_version_that_saved_them(folders, version):
-    of_rank_0, _ = run_trainers(2, resume_quantized, folders[version], version)  # DDP ends with each rank's own buffers
-    assert_continues(folders[version], version, runs.QUANTIZED, of_rank_0)
-
-
-def resume_scaled(rank, earlier, path):
-    whole = runs.fit(runs.SCALED, save=path)
-    return whole, runs.fit(runs.SCALED, resume=path), resume(earlier, "0.2", runs.SCALED)
+@pytest.mark.parametrize("version", SAVED_QUANTIZED)
+def test_quantized_processes_continue_with_the_rounding_of_the_version_that_saved_them(folders, quantized, version):
+    assert_continues(folders[version], version, runs.QUANTIZED, quantized[version, runs.QUANTIZED])
 
 
 @pytest.mark.processes
@@ -216,54 +189,37 @@ def test_each_worker_continues_with_its_own_loss_scale_from_a_checkpoint_of_toda
     assert [each["scales"] for each in (went, *results)] == [[8.0, 4.0]] * 4
 
 
-class GatherMomentum(L.Callback):
-    """All-gathers the optimizer's state, which needs this run's process groups. Those of 0.6 had other names."""
-
-    def on_train_start(self, trainer, module):
-        for p in module.parameters():
-            assert trainer.optimizers[0].state[p]["momentum_buffer"].full_tensor().shape == p.shape
-
-
-def resume_shards(rank, case, version, path):
-    with with_the_rate_of(version):
-        return runs.fit(case, resume=path, callbacks=[GatherMomentum()])["losses"]
-
-
 SAVED_SHARDS = [
     (case, version)
     for case, since in [(runs.SHARDS, "0.2"), (runs.LEAN_SHARDS, "0.9")]
     for version in VERSIONS[VERSIONS.index(since) :]
 ]
-"""Each has processes of its own, because a device mesh keeps its threads and sockets after the fit."""
+
+
+@pytest.fixture(scope="module")
+def shards(folders):
+    """A function that returns the losses of a sharded case.
+
+    Only four cases share their processes, because a device mesh keeps its threads and sockets after the fit.
+    """
+    found = {}
+
+    def losses_of(case, version):
+        if (case, version) not in found:
+            series = next(each for each in batched(SAVED_SHARDS, 4, strict=False) if (case, version) in each)
+            found.update(run_trainers(4, resume_shards, folders, series)[0])
+        return found[case, version]
+
+    return losses_of
 
 
 @pytest.mark.processes
 @pytest.mark.parametrize(("case", "version"), SAVED_SHARDS)
-def test_shards_continue_as_in_the_version_that_saved_them(folders, case, version):
-    checkpoint = folders[version] / f"{case}.ckpt"
-    losses = run_trainers(4, resume_shards, case, version, str(checkpoint))[0]
-    before = json.loads(checkpoint.with_suffix(".json").read_text())["losses"]
+def test_shards_continue_as_in_the_version_that_saved_them(folders, shards, case, version):
+    losses = shards(case, version)
+    before = json.loads((folders[version] / f"{case}.json").read_text())["losses"]
     assert losses
     assert losses == pytest.approx({name: before[name] for name in losses}, rel=1e-9)
-
-
-class WholeMomenta(L.Callback):
-    """The inner and the slow momentum with which training goes on, as whole tensors."""
-
-    def on_train_start(self, trainer, module):
-        (runtime,) = trainer.strategy.engine.runtimes
-        self.found = [runtime.steps]
-        for p in module.parameters():
-            layout = {"shape": p.shape, "stride": p.stride()}
-            slow = DTensor.from_local(runtime.state[p]["outer"]["momentum"], p.device_mesh, p.placements, **layout)
-            self.found += [x.full_tensor().tolist() for x in (runtime.optimizer.state[p]["momentum_buffer"], slow)]
-
-
-def resume_on_two_meshes(rank, path):
-    momenta = {workers: WholeMomenta() for workers in (2, 1)}
-    for workers, callback in momenta.items():
-        runs.fit(runs.SHARDS, resume=path, workers=workers, callbacks=[callback])
-    return [callback.found for callback in momenta.values()]
 
 
 @pytest.mark.processes
