@@ -1,11 +1,18 @@
-"""Any strategy resumes from any strategy's checkpoint, in each loop, with one process or two, and of 0.17 on."""
+"""Any strategy resumes from any strategy's checkpoint, in each loop, with one process or two, and of 0.17 on.
 
+Every checkpoint is resumed by the strategy and the processes that saved it. For the other resumes, its files are
+compared with those of the later versions, and of several in the same format only the latest is resumed.
+"""
+
+import gc
 import json
 import os
 import re
 import tarfile
 import traceback
 import warnings
+from functools import cache
+from importlib import import_module
 from itertools import product
 
 import pytest
@@ -16,6 +23,7 @@ from lightning_slowmo.quantized.tables import DENSE_PASSES
 from tests.compat import resumes
 from tests.compat.archives import HERE
 from tests.compat.earlier_rules import rules_of
+from tests.compat.formats import format_of
 from tests.compat.resumes import LOOPS, SAVED_AT, STEPS, STRATEGIES
 from tests.harness import run_trainers
 from tests.pairwise import pairwise
@@ -24,7 +32,8 @@ from tests.strategies.hugging_face_fits import needs_transformers
 pytestmark = [pytest.mark.processes, needs_transformers]
 
 FROZEN = "0.17", "0.18", "0.19", "0.20"
-OPTIONS = [*LOOPS], [*FROZEN, "today"], STRATEGIES, (1, 2), STRATEGIES, (1, 2)
+VERSIONS = *FROZEN, "today"
+OPTIONS = [*LOOPS], VERSIONS, STRATEGIES, (1, 2), STRATEGIES, (1, 2)
 """The loop, the version, strategy and processes that save, and the strategy and processes that resume."""
 
 IN_CI = pairwise(*OPTIONS, given=[("transformers", "today", "quantized", 2, "quantized", 1)])
@@ -37,14 +46,23 @@ def as_launched(processes):
         os.environ.pop(name, None)
 
 
+def shorten_collections(loops):
+    """Hide transformers' modules from the garbage collection with which each of its fits starts."""
+    if "transformers" in loops:
+        import_module("transformers.trainer")
+        gc.freeze()
+
+
 def save_all(rank, folder, processes, runs):
     as_launched(processes)
+    shorten_collections(loop for loop, _ in runs)
     for loop, name in runs:
         resumes.freeze(folder, loop, name, processes)
 
 
 def resume_all(rank, top, processes, cases):
     as_launched(processes)
+    shorten_collections(loop for loop, *_ in cases)
     found = {}
     for case in cases:
         loop, version, saver, savers, name, _ = case
@@ -60,9 +78,24 @@ def resume_all(rank, top, processes, cases):
     return found
 
 
+def stand_ins(top, cases):
+    """Return for each case the one that is run: of those that resume its format alike, that of the latest version."""
+    found, opened = {}, cache(format_of)
+    for case in cases:
+        loop, version, saver, savers, name, processes = found[case] = case
+        if (saver, savers) == (name, processes):
+            continue
+        folder = f"{loop} {saver} {savers}"
+        for later in VERSIONS[VERSIONS.index(version) + 1 :]:
+            other = loop, later, saver, savers, name, processes
+            if other in cases and opened(top / later / folder) == opened(top / version / folder):
+                found[case] = other
+    return found
+
+
 @pytest.fixture(scope="module")
 def table(request, tmp_path_factory):
-    """The folder of all checkpoints, and each rank's result of each selected case. The cases share their processes."""
+    """The folder of all checkpoints, the stand-in of each selected case, and each rank's result of each stand-in."""
     cases = [item.callspec.params["case"] for item in request.session.items if item.path == request.path]
     top, results = tmp_path_factory.mktemp("resumes"), {}
     for version in FROZEN:
@@ -72,11 +105,13 @@ def table(request, tmp_path_factory):
         runs = {(case[0], case[2]) for case in cases if (case[1], case[3]) == ("today", processes)}
         runs |= {(case[0], "quantized") for case in cases if case[4:] == ("quantized", processes)}
         run_trainers(processes, save_all, top / "today", processes, sorted(runs, key=in_order))
+    stand_in = stand_ins(top, cases)
+    distinct = [case for case in cases if stand_in[case] == case]
     for processes, loop in product((1, 2), LOOPS):
-        if own := [case for case in cases if (case[5], case[0]) == (processes, loop)]:
+        if own := [case for case in distinct if (case[5], case[0]) == (processes, loop)]:
             ranks = run_trainers(processes, resume_all, top, processes, own)
             results |= {case: [found[case] for found in ranks] for case in own}
-    return top, results
+    return top, stand_in, results
 
 
 def in_order(run):
@@ -98,7 +133,8 @@ def first_loss(folder):
 
 @pytest.mark.parametrize("case", CASES, ids=lambda case: "-".join(map(str, case)))
 def test_training_continues_from_the_saved_weights_and_optimizer(table, case):
-    (top, results), (loop, version, saver, savers, name, processes) = table, case
+    top, stand_in, results = table
+    loop, version, saver, savers, name, processes = case = stand_in[case]
     folder, (first, *_) = top / version / f"{loop} {saver} {savers}", results[case]
     for found in results[case]:
         assert "error" not in found, found["error"]
