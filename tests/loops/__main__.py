@@ -18,11 +18,12 @@ AT_A_TIME = 3  # a draw that hangs needs no CPU
 
 
 def draw(seeds):
-    found = outcomes_of([*map(Program.drawn, seeds)], multiprocessing.get_context("fork"), with_ddp=True)
+    programs = [*map(Program.drawn, seeds)]
+    found = outcomes_of(programs, multiprocessing.get_context("fork"), with_ddp=True)
     for outcome in found.values():
         if "error" in outcome:  # the rest has addresses and paths
             outcome["error"] = outcome["error"].partition(":")[0]
-    return [{"seed": seed} | found[seed] for seed in seeds]
+    return [{"seed": program.seed} | found[program] for program in programs]
 
 
 def warm_up():

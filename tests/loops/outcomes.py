@@ -35,18 +35,18 @@ def recorded():
 
 
 def outcomes_of(programs, context, with_ddp=False, stall=STALL):
-    """Return by seed the "end" of each program, with its "error" or else each rank's results.
+    """Return by program the "end" of each program, with its "error" or else each rank's results.
 
     Programs with equally many ranks share their processes, until one of them fails.
     """
     found = {}
-    while left := [program for program in programs if program.seed not in found]:
+    while left := [program for program in programs if program not in found]:
         series = [(program, free_port()) for program in left if program.ranks == left[0].ranks][:LONGEST_SERIES]
         with tempfile.TemporaryDirectory() as folder:
             have_ended = _run_series(series, context, Path(folder), with_ddp, stall)
-            for program, _ in series:
-                found[program.seed] = _read(program, Path(folder), have_ended)
-                if found[program.seed]["end"] != "ends":
+            for number, (program, _) in enumerate(series):
+                found[program] = _read(program, number, Path(folder), have_ended)
+                if found[program]["end"] != "ends":
                     break
     return found
 
@@ -65,8 +65,8 @@ def _run_series(series, context, folder, with_ddp, stall):
             process.join()
 
 
-def _read(program, folder, have_ended):
-    results = [json.loads(file.read_text()) for file in sorted(folder.glob(f"{program.seed}_*.json"))]
+def _read(program, number, folder, have_ended):
+    results = [json.loads(file.read_text()) for file in sorted(folder.glob(f"{number}_*.json"))]
     if errors := [result["error"] for result in results if "error" in result]:
         errors.sort(key=lambda text: "lost the connection" in text)  # such an error may only follow another rank's
         return {"end": "raises", "error": next((text for text in errors if "zero_grad()" in text), errors[0])}
@@ -109,15 +109,15 @@ def _run(rank, series, folder, batches, with_ddp):
         batches.value += 1
         signal.alarm(900)  # should the parent die
 
-    for program, port in series:
+    for number, (program, port) in enumerate(series):
         os.environ["MASTER_PORT"] = str(port)
         try:
-            result = run_on_rank(program, rank, folder / str(program.seed), on_batch, with_ddp)
+            result = run_on_rank(program, rank, folder / str(number), on_batch, with_ddp)
             if not program.simulated:
                 dist.destroy_process_group()
         except Exception as error:
             result = {"error": f"{type(error).__name__}: {error}"}
-        (file := folder / f"{program.seed}_{rank}").write_text(json.dumps(result))
+        (file := folder / f"{number}_{rank}").write_text(json.dumps(result))
         file.rename(file.with_suffix(".json"))
         if "error" in result:
             break

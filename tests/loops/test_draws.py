@@ -3,20 +3,22 @@
 1. If DDP can train it, it has DDP's steps, schedulers and checkpoints.
 2. It ends with equal ranks, unless the manual's limits apply. Then its error names the idiom for skipping a step.
 3. No rank takes more than ``max_steps`` allows, no period lacks its checkpoint, and a resume is exact.
+
+CI runs a sample, ``make test-long`` the draws that once failed, and ``pytest --exhaustive tests/loops`` all of them.
 """
 
 import multiprocessing
 import re
 from dataclasses import asdict, replace
 from functools import cache
-from itertools import chain, combinations
+from itertools import batched, chain, combinations, product
 
 import pytest
 
 import tests.harness  # noqa: F401  (configures the fork server)
-from tests.loops.outcomes import DRAWS, outcomes_of, recorded
+from tests.loops.outcomes import DRAWS, LONGEST_SERIES, outcomes_of, recorded
 from tests.loops.programs import FIRST_WITH_FEATURES, SAVE_EVERY, Program
-from tests.loops.schedulers import COUNTING, GIVEN_A_METRIC, OTHER_KINDS
+from tests.loops.schedulers import COUNTING, GIVEN_A_METRIC, KINDS, OTHER_KINDS
 
 CHOSEN = 1, 4, 7, 9, 11, 13, 54, 55, 80, 109, 123, 249, 282, 300, 313, 314, 335, 339, 341, 344, 352, 358
 """Draws with all loops, schedules and kinds of collectives."""
@@ -32,22 +34,35 @@ FOR_ALL_PAIRS = (
 SAMPLE = CHOSEN + FOR_ALL_PAIRS
 """The draws that CI runs."""
 
-OTHERS = tuple(seed for seed in range(DRAWS) if seed not in SAMPLE)
-PARTS = [seeds[start : start + 22] for seeds in (SAMPLE, OTHERS) for start in range(0, len(seeds), 22)]
+ONCE_FAILED = (
+    *(17, 18, 34, 44, 49, 52, 64, 67, 100, 105, 106, 112, 121, 126, 134, 135, 136, 137, 139, 141, 147, 152, 157, 158),
+    *(159, 165, 167, 169, 174, 181, 182, 194, 195, 197, 204, 205, 210, 232, 251, 258, 284, 286, 288, 299, 342, 345),
+    *(350, 351, 359, 364, 372, 373, 378, 382, 386, 387, 388, 418, 419, 421, 426, 427, 434, 437, 439, 454, 455, 459),
+    *(462, 463, 464, 465, 466, 468, 475, 495, 496, 497, 500, 501, 506, 510, 513, 516, 518, 522, 523, 533, 542, 549),
+    *(553, 557, 560, 568, 574, 577, 579, 580, 583, 587, 589, 591, 593, 596),
+)
+"""The further draws that 0.13 or 0.14 fails, that 0.12 broke, or that have shown a fault since. Add any that does."""
+
+OTHERS = tuple(seed for seed in range(DRAWS) if seed not in SAMPLE + ONCE_FAILED)
+MARKS = dict.fromkeys(ONCE_FAILED, pytest.mark.slow) | dict.fromkeys(OTHERS, pytest.mark.exhaustive)
+
+PARTS = [
+    part
+    for seeds, ranks in product((SAMPLE, ONCE_FAILED, OTHERS), (1, 2, 3))
+    for part in batched((seed for seed in seeds if Program.drawn(seed).ranks == ranks), LONGEST_SERIES, strict=False)
+]
+"""The draws that share their processes."""
 
 ADOPTING = 2, 1, 106, 176, 200, 309, 356, 587
 """Draws in which a scheduler follows adopted steps. They run again with each other kind; in CI, only the first does."""
 
 
 @cache
-def outcomes(part):
-    return outcomes_of([*map(Program.drawn, part)], multiprocessing.get_context("forkserver"))
-
-
-@cache
-def outcomes_with(scheduler, seeds):
-    programs = [replace(Program.drawn(seed), scheduler=scheduler) for seed in seeds]
-    return outcomes_of(programs, multiprocessing.get_context("forkserver"))
+def outcomes(seeds, schedulers=("lambda",)):
+    """Return the outcomes of some draws with each of some schedulers, by scheduler and seed."""
+    programs = [replace(Program.drawn(seed), scheduler=scheduler) for scheduler in schedulers for seed in seeds]
+    found = outcomes_of(programs, multiprocessing.get_context("forkserver"))
+    return {(program.scheduler, program.seed): outcome for program, outcome in found.items()}
 
 
 def pairs_of_options(seeds):
@@ -95,11 +110,15 @@ def misses_saves(program, outcome):
 def draws(seeds):
     """Run a test for some draws. CI runs those of the sample."""
     cases = [(seed, part) for part in PARTS for seed in part if seed in seeds]
-    marked = [pytest.param(*case, id=str(case[0]), marks=[pytest.mark.slow] * (case[0] in OTHERS)) for case in cases]
+    marked = [pytest.param(*case, id=str(case[0]), marks=MARKS.get(case[0], ())) for case in cases]
     return pytest.mark.parametrize(("seed", "part"), marked)
 
 
 pytestmark = pytest.mark.processes
+
+
+def test_the_parts_have_each_draw_once():
+    assert sorted(chain(*PARTS)) == [*range(DRAWS)]
 
 
 def test_the_sample_has_every_pair_of_options_that_any_draw_has():
@@ -111,8 +130,9 @@ def test_the_sample_has_every_pair_of_options_that_any_draw_has():
     "seeds", [pytest.param(ADOPTING[:1], id="sample"), pytest.param(ADOPTING[1:], id="others", marks=pytest.mark.slow)]
 )
 def test_another_kind_of_scheduler_follows_adopted_steps_only_if_it_counts_them_and_changes_no_step(seeds, scheduler):
-    for seed, outcome in outcomes_with(scheduler, seeds).items():
-        usual = outcomes_with("lambda", seeds)[seed]
+    found = outcomes(seeds, tuple(KINDS))
+    for seed in seeds:
+        outcome, usual = found[scheduler, seed], found["lambda", seed]
         assert usual["schedulers"] != usual["steps"], "no step is adopted"
         assert ends_equal(outcome), (seed, outcome)
         assert "resumed" not in usual or resumes_exactly(outcome), (seed, outcome)
@@ -126,14 +146,14 @@ def test_another_kind_of_scheduler_follows_adopted_steps_only_if_it_counts_them_
 
 
 def test_a_scheduler_that_cannot_follow_an_adopted_step_resumes_at_its_own_ranks_position():
-    (outcome,) = outcomes_with("given the loss", (587,)).values()
+    (outcome,) = outcomes((587,), ("given the loss",)).values()
     assert outcome["schedulers"] == [[15], [16]]
     assert resumes_exactly(outcome), outcome
 
 
 @draws([seed for seed, outcome in recorded().items() if outcome["end"] == "ends"])
 def test_a_program_that_ddp_can_train_has_its_steps_and_checkpoints(seed, part):
-    outcome, with_ddp = outcomes(part)[seed], recorded()[seed]
+    outcome, with_ddp = outcomes(part)["lambda", seed], recorded()[seed]
     for key in {"steps", "global_step", "schedulers"} & with_ddp.keys():
         assert outcome.get(key) == with_ddp[key], outcome
     if seed >= FIRST_WITH_FEATURES:
@@ -144,7 +164,7 @@ def test_a_program_that_ddp_can_train_has_its_steps_and_checkpoints(seed, part):
 
 @draws(range(DRAWS))
 def test_a_program_ends_soundly_unless_the_limits_list_it(seed, part):
-    program, outcome = Program.drawn(seed), outcomes(part)[seed]
+    program, outcome = Program.drawn(seed), outcomes(part)["lambda", seed]
     if outcome["end"] == "ends":
         assert ends_equal(outcome)
         assert len(set(outcome["global_step"])) == 1
