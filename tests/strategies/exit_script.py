@@ -14,6 +14,7 @@ import threading
 import time
 from contextlib import nullcontext
 from datetime import timedelta
+from functools import partial
 
 import torch
 import torch.distributed as dist
@@ -23,7 +24,8 @@ from lightning.pytorch.strategies import DDPStrategy
 from torch.nn.parallel import DistributedDataParallel
 
 import tests.preload  # noqa: F401
-from lightning_slowmo import SlowMoFabricStrategy, SlowMoStrategy, Workers, local_steps
+from lightning_slowmo import SlowMoFabricStrategy, SlowMoStrategy, local_steps
+from lightning_slowmo.communication.transfer import BackgroundThread
 from tests.harness import busy, free_port
 from tests.strategies.models import Regression, data, trainer
 
@@ -48,7 +50,7 @@ class Interrupted(Regression):
 
     def __init__(self, moment, interrupt):
         super(Regression, self).__init__()
-        self.net, self.moment, self.interrupt = Regression().net, moment, interrupt
+        self.net, self.moment, self.interrupt, self.batches = Regression().net, moment, interrupt, 0
 
     def reach(self, moment):
         if moment == self.moment:
@@ -58,6 +60,7 @@ class Interrupted(Regression):
         return torch.optim.SGD(self.parameters(), 0.05)
 
     def forward(self, batch, index):
+        self.batches += 1
         self.reach({SYNC_EVERY: "transfer", STEPS - 1: "last step"}.get(index))
         return self.loss(batch)
 
@@ -74,18 +77,21 @@ class Interrupted(Regression):
         self.reach("end")
 
 
-def prolong_transfers(interrupted):
-    """Keep the background thread computing until after the interruption."""
-    send_to_owners, x = Workers.send_to_owners, torch.ones(200, 200)
+def prolong_transfers(module, interrupted):
+    """Keep the background thread computing until after the interruption. Earlier transfers are awaited before it."""
+    submit, x = BackgroundThread.submit, torch.ones(200, 200)
 
-    def prolonged(*arguments):
+    def prolonged(transfer):
         end = time.monotonic() + 5
-        while threading.current_thread() is not threading.main_thread() and time.monotonic() < end:
+        while time.monotonic() < end:
             end = min(end, time.monotonic() + 0.5) if interrupted.is_set() else end
             x @ x
-        return send_to_owners(*arguments)
+        transfer()
 
-    Workers.send_to_owners = prolonged
+    def submit_prolonged(thread, transfer):
+        return submit(thread, partial(prolonged, transfer) if module.batches >= SYNC_EVERY else transfer)
+
+    BackgroundThread.submit = submit_prolonged
 
 
 def loop(module, model, optimizer, batches, backward, consensus):
@@ -143,9 +149,10 @@ def worker(rank, port, kind, algorithm, cause, moment, ranks):
         if rank in ranks:
             CAUSES[cause]()
 
+    module = Interrupted(moment, interrupt)
     if moment == "transfer":
-        prolong_transfers(interrupted)
-    train(kind, algorithm, Interrupted(moment, interrupt), data(rank, 4 * STEPS))
+        prolong_transfers(module, interrupted)
+    train(kind, algorithm, module, data(rank, 4 * STEPS))
     sys.exit(COMPLETED)
 
 
