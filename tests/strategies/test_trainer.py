@@ -1,6 +1,7 @@
 """Every argument of the Trainer, every callback and every plugin that runs on a CPU, with ``ddp`` as the control.
 
-Two processes train with each row of the table. They must end as with ``ddp``, and with equal weights.
+Two processes train with each row of the table, or with several at once. They must end as with ``ddp``, and with equal
+weights.
 """
 
 import inspect
@@ -163,6 +164,35 @@ def rows(folder):
     return table
 
 
+TOGETHER = [
+    ("logger", "DeviceStatsMonitor", "LearningRateMonitor", "ThroughputMonitor", "SpikeDetection", "Precision"),
+    ("TorchCheckpointIO", "TQDMProgressBar", "ModelSummary", "Timer", "TorchElasticEnvironment"),
+    ("deterministic", "RichProgressBar", "RichModelSummary", "LightningEnvironment"),
+    ("other loops", "BasePredictionWriter"),
+    ("gradient_clip_algorithm", "val_check_interval", "DoublePrecision"),
+    ("GradientAccumulationScheduler", "MixedPrecision"),
+    ("OnExceptionCheckpoint", "epochs", "TorchSyncBatchNorm"),
+    ("steps", "KubeflowEnvironment"),
+    ("fractions", "LambdaCallback"),
+]
+"""Rows that share a fit, which has the name and the folder of the first. None of them edits the weights."""
+
+FIT_OF = {row: group[0] for group in TOGETHER for row in group}
+
+
+def fits(folder):
+    """The Trainer's options by the name of a fit."""
+    table = {}
+    for row, options in rows(folder).items():
+        merged = table.setdefault(FIT_OF.get(row, row), {})
+        for option, value in options.items():
+            if option in ("callbacks", "plugins"):
+                merged.setdefault(option, []).append(value)
+            else:
+                merged[option] = merged.get(option) or value
+    return table
+
+
 STRATEGIES = {
     "ddp": DDPStrategy,
     "slowmo": partial(SlowMoStrategy, SlowMo(sync_every=5, slow_momentum=0.2)),
@@ -186,7 +216,7 @@ def fit(strategy, options, folder):
         return [str(error)], fitting.global_step, 0.0
     seen = [fitting.global_step, fitting.current_epoch, sorted(fitting.callback_metrics)]
     best = float(fitting.callback_metrics.get("val_loss", 0))
-    if "limit_predict_batches" in options or isinstance(options.get("callbacks"), Writer):
+    if "limit_predict_batches" in options:
         fitting.test(module, verbose=False)
         fitting.predict(module)
     weights = numbers(module)
@@ -197,11 +227,11 @@ def fit(strategy, options, folder):
 
 
 def fit_all(rank, folder):
-    """Each row with each strategy, one after the other in the same processes."""
+    """Each fit with each strategy, one after the other in the same processes."""
     warnings.simplefilter("ignore")
     told = {}
     for name, strategy in STRATEGIES.items():
-        for row, options in rows(f"{folder}/{name}").items():
+        for row, options in fits(f"{folder}/{name}").items():
             if name != "lean" or row in WITH_LEAN:
                 with patch.dict(os.environ), redirect_stdout(io.StringIO()), redirect_stderr(io.StringIO()):
                     made = strategy(timeout=timedelta(seconds=20 * busy()))
@@ -222,7 +252,11 @@ def files(folder):
 @pytest.mark.parametrize("row", [*ARGUMENTS, *CALLBACKS, *PLUGINS])
 def test_each_trainer_feature_trains_as_with_ddp(trained, row):
     folder, (first, second) = trained
+    row = FIT_OF.get(row, row)
     (seen, equal, loss), (_, also_equal, _) = first["ddp", row], second["ddp", row]
+    if row in FIT_OF:
+        assert loss > 0, f"Lightning refuses a row, which hides those that share its fit: {seen}"
+        assert equal == also_equal, "a row makes ddp's processes differ, which hides those that share its fit"
     for name in ("slowmo", "lean") if row in WITH_LEAN else ("slowmo",):
         if equal == also_equal:  # else each process validates data of its own
             assert first[name, row] == second[name, row], "workers differ"
