@@ -69,13 +69,13 @@ def real_numel(p):
 
 
 class Network(nn.Module):
-    """A convolution in channels-last, and a matrix that is cut into several pieces."""
+    """A convolution in channels-last, and a matrix that fills a bucket and ends within a tile."""
 
     def __init__(self):
         super().__init__()
         torch.manual_seed(0)
         self.convolution = nn.Conv2d(3, 20, 3).to(memory_format=torch.channels_last)
-        self.hidden, self.head = nn.Linear(80, 2001), nn.Linear(2001, 3)
+        self.hidden, self.head = nn.Linear(80, 901), nn.Linear(901, 3)
 
     def forward(self, x):
         return (self.head(self.hidden(self.convolution(x).flatten(1).tanh()).tanh()) - x[:, :, 0, 0]).square().mean()

@@ -76,10 +76,15 @@ def fit(strategy, kind=Module, devices=None, ckpt_path=None, **options):
     return module, fitting
 
 
-def resumed(first, second, path, **options):
+def saved(strategy, path, **options):
+    """Save a checkpoint after one epoch, and return its path."""
+    fit(strategy, max_epochs=1, **options)[1].save_checkpoint(path)
+    return path
+
+
+def resumed(strategy, path, **options):
     """Return the checksums after each step of a second epoch, and the checkpoint's keys."""
-    fit(first, max_epochs=1, **options)[1].save_checkpoint(path)
-    return fit(second, ckpt_path=path, **options)[0].history, sorted(torch.load(path))
+    return fit(strategy, ckpt_path=path, **options)[0].history, sorted(torch.load(path))
 
 
 def with_fabric(rank, path, stop=8, resume=False):
@@ -122,6 +127,7 @@ def on_one_node(rank, folder):
     )
     scaling = MixedPrecision("16-mixed", "cpu", torch.amp.GradScaler("cpu", init_scale=4.0))
     with_fabric(rank, path, stop=3)
+    ours, of_ddp = (saved(name, f"{folder}/{name}.ckpt") for name in ("quantized", "ddp"))
     found = {
         "fabric, resumed": with_fabric(rank, path, resume=True),
         "fabric": with_fabric(rank, path),
@@ -138,9 +144,9 @@ def on_one_node(rank, folder):
         ],
         "logs": logger.calls,
         "report": fitting.strategy.report,
-        "resumed": resumed("quantized", "quantized", path),
-        "from ddp": resumed("ddp", "quantized", path),
-        "to ddp": resumed("quantized", "ddp", path),
+        "resumed": resumed("quantized", ours),
+        "from ddp": resumed("quantized", of_ddp),
+        "to ddp": resumed("ddp", ours),
         "overflow": (
             fit("quantized", Overflows, plugins=[scaling], max_epochs=1)[0].history,
             scaling.scaler.get_scale(),
@@ -216,7 +222,7 @@ def test_the_logged_bytes_sum_to_the_report_and_to_the_size_of_the_messages():
     logs, report = three_ranks()[0]["logs"], three_ranks()[0]["report"]
     assert [(step, metrics["sync/count"]) for step, metrics in logs] == [(2, 3), (5, 6), (7, 8)]
     assert sum(metrics["sync/bytes_sent"] for _, metrics in logs) == report.bytes_sent == report.payload_bytes
-    quantized = 64 * (540 // 64 + 160_080 // 64 + 6003 // 64)
+    quantized = 64 * (540 // 64 + 72_080 // 64 + 2703 // 64)
     size = quantized * 4.25 / 8 + 4 * (len(weights(Network())) - quantized)
     assert report.bytes_sent == pytest.approx(8 * 4 / 3 * size, rel=0.01)
 
@@ -229,7 +235,7 @@ def on_two_nodes(rank, folder):
         "history": module.history,
         "bytes": fitting.strategy.report.bytes_sent,
         "reference": fit(ReferenceDDP(per_node=2), **nodes)[0].history,
-        "resumed": resumed("quantized", "quantized", f"{folder}/model.ckpt", **nodes)[0],
+        "resumed": resumed("quantized", saved("quantized", f"{folder}/model.ckpt", **nodes), **nodes)[0],
         "plain": with_plain_pytorch(rank),
         "uneven": with_plain_pytorch(rank, node=min(rank, 1)),
         "flat": with_plain_pytorch(rank, node="one"),
@@ -261,7 +267,7 @@ def in_four_pods(rank):
         patch.object(logging.getLogger("lightning.pytorch"), "info") as info,
         patch.object(rank_zero.log, "info", info),
     ):
-        fit("quantized", **pods, max_epochs=1)
+        fit("quantized", **pods, max_steps=1)
         module, _ = fit(QuantizedStrategy(node=machine), **pods)
     fabric = Fabric(strategy=QuantizedFabricStrategy(node=machine), accelerator="cpu", **pods)
     fabric.launch()
