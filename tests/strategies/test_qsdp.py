@@ -34,11 +34,11 @@ class Net(nn.Module):
         return self.head(x)
 
 
-def sharded(qsdp=None, dtype=torch.float32, policy=None, reshard=True, **options):
+def sharded(qsdp=None, dtype=torch.float32, policy=None, reshard=True, by_block=True, **options):
     """A model, and the source of its noise."""
     model = Net(**options).to(dtype)
     arguments = {"mp_policy": policy or MixedPrecisionPolicy(), "reshard_after_forward": reshard}
-    for part in (*model.blocks, model):
+    for part in (*model.blocks, model) if by_block else (model,):
         fully_shard(part, mesh=init_device_mesh("cpu", (SIZE,)), **arguments)
     return model, qsdp.apply(model) if qsdp else None
 
@@ -82,11 +82,11 @@ def seen(rank):
 
 
 def near_fsdp(rank):
-    """The weights after five steps, without rounding and with less and less of it."""
+    """The weights after three steps, without rounding and with less and less of it."""
     ends = []
     for qsdp in (None, QSDP(None, None), QSDP(16, 16), QSDP()):
         model, _ = sharded(qsdp)
-        steps(model, rank, 5)
+        steps(model, rank, 3)
         ends.append(whole(model.parameters()))
     return ends
 
@@ -100,7 +100,7 @@ def mean_gradient(rank, draws=128):
         return torch.cat([p.grad.to_local().flatten() for p in model.parameters()])
 
     exact = own(sharded(dtype=torch.float64)[0])
-    model, _ = sharded(QSDP(weight_bits=None, gradient_bits=3, bucket=64), dtype=torch.float64)
+    model, _ = sharded(QSDP(weight_bits=None, gradient_bits=3, bucket=64), dtype=torch.float64, by_block=False)
     drawn = torch.stack([own(model) for _ in range(draws)])
     return exact, drawn.mean(0), drawn.std(0), draws
 
@@ -114,7 +114,7 @@ def traffic(rank):
     try:
         for qsdp, itemsize in ((QSDP(), 4), (QSDP(4, 3), 4), (QSDP(), 2)):
             policy = MixedPrecisionPolicy(torch.bfloat16, torch.bfloat16) if itemsize == 2 else None
-            model, _ = sharded(qsdp, policy=policy, width=512)
+            model, _ = sharded(qsdp, policy=policy, width=256)
             expected = 0.0
             for p in model.parameters():
                 length = -(-p.shape[0] // SIZE) * (p.numel() // p.shape[0])

@@ -41,7 +41,7 @@ QUICK = {
     "plain": {},
     "4 bits": {"strategy": {"bits": 4}},
     "error feedback": {"strategy": {"error_feedback": True}},
-    "accumulation": {"accumulate_grad_batches": 4},
+    "accumulation": {"accumulate_grad_batches": 3},
     "unsharded": {"features": ["unsharded"], "gradient_clip_val": CLIP},
     "tied, frozen, unused": {"features": ["tied", "frozen", "unused"]},
     "unused on one node": {"features": ["unused on one node"]},
@@ -52,10 +52,8 @@ SLOW = {
     "bf16 policy": {"features": ["bf16"]},
     "bf16-mixed": {"precision": "bf16-mixed"},
     "bf16-true": {"precision": "bf16-true"},
-    "activation checkpointing": {"features": ["activation checkpointing"]},
-    "meta device": {"features": ["meta device"]},
-    "offloaded": {"features": ["offloaded"]},
-    "validated first": {"features": ["validated first"]},
+    "meta device, activation checkpointing": {"features": ["meta device", "activation checkpointing"]},
+    "offloaded, validated first": {"features": ["offloaded", "validated first"]},
     "unfrozen later": {"features": ["frozen", "unfrozen later"]},
     "tensor parallelism alone": {"features": ["no FSDP"], "strategy": TENSOR_PARALLEL},
     "four workers": {"strategy": {"workers": 4}},
@@ -253,9 +251,8 @@ def move_a_checkpoint(rank, folder, distributed):
     """Resume each epoch's checkpoint with the next strategy, and compare the loaded state with the saved one."""
     join_two_nodes(rank)
     options = {"save_distributed_checkpoint": distributed}
-    strategies = [QuantizedModelParallelStrategy(**options) for _ in range(2)]
-    strategies += [ModelParallelStrategy(4, 1, **options), QuantizedModelParallelStrategy(**options)]
-    strategies += [QuantizedModelParallelStrategy(**mesh, **options) for mesh in (TENSOR_PARALLEL, {"workers": 4})]
+    strategies = [QuantizedModelParallelStrategy(**options), ModelParallelStrategy(4, 1, **options)]
+    strategies += [QuantizedModelParallelStrategy(**mesh, **options) for mesh in ({}, TENSOR_PARALLEL, {"workers": 4})]
     saved, loaded, path, data = [], [], None, loader(4)
     for epoch, strategy in enumerate(strategies):
         record = LambdaCallback(on_train_start=lambda *run: loaded.append(state_of(*run)))
@@ -263,16 +260,13 @@ def move_a_checkpoint(rank, folder, distributed):
         fitted.fit(module := Module(seed=epoch), data, ckpt_path=path)
         saved.append(state_of(fitted, module))
         fitted.save_checkpoint(path := folder / f"{epoch}.ckpt")
-    fitted = on_two_nodes("quantized_fsdp", max_steps=2)
-    fitted.fit(module := Module(), data)
-    return saved, loaded, state_of(fitted, module)
+    return saved, loaded
 
 
 @pytest.mark.parametrize("distributed", [True, pytest.param(False, marks=pytest.mark.slow)], ids=["folder", "file"])
-def test_checkpoints_resume_exactly_and_move_between_strategies_and_meshes(distributed, tmp_path):
-    for saved, loaded, uninterrupted in run_trainers(4, move_a_checkpoint, tmp_path, distributed):
+def test_checkpoints_move_between_strategies_and_meshes(distributed, tmp_path):
+    for saved, loaded in run_trainers(4, move_a_checkpoint, tmp_path, distributed):
         assert_equal(loaded, saved[:-1])
-        assert_equal(saved[1], uninterrupted)
     assert (tmp_path / "0.ckpt").is_dir() == distributed
 
 

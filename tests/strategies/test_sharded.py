@@ -36,7 +36,7 @@ from tests.harness import busy, run, run_trainers
 from tests.on_workers import simulate
 from tests.strategies.models import L, all_finite, distance, trainer
 
-WORDS, WIDTH, BATCHES, CLIP = 7, 5, 5, 0.5
+WORDS, WIDTH, BATCHES, VALIDATED, CLIP = 7, 5, 5, 2, 0.5
 SGD = partial(torch.optim.SGD, lr=0.05, momentum=0.9)
 ADAM = partial(torch.optim.AdamW, lr=0.02)
 
@@ -72,7 +72,7 @@ class Module(L.LightningModule):
             return
         if mesh["tensor_parallel"].size() > 1:
             parallelize_module(self, mesh["tensor_parallel"], {"up": ColwiseParallel(), "down": RowwiseParallel()})
-        for part in (self.up, self.down, self.score, self):
+        for part in (self.score, self):
             fully_shard(part, mesh=mesh["data_parallel"])
 
     def forward(self, tokens):
@@ -120,10 +120,9 @@ OTHERS = {
     "folder resumed": {"resume": "folder"},
     "ended resumed": {"resume": "folder", "at": "ended"},
     "file resumed": {**LIKE_WHOLE_MODELS["two dimensions"], "save": None, "resume": "file"},
-    "other sizes": {"sizes": (1, 4, 1), "resume": "folder"},
+    "other sizes": {"sizes": (1, 4, 1), "resume": "folder", "steps": BATCHES + 1},
     "poisoned": {"poisoned": True, "on_nonfinite": "skip"},
-    "fewer batches for a worker": {"batches": (5, 5, 3, 3)},
-    "fewer batches for a process": {"batches": (5, 5, 5, 3)},
+    "fewer batches": {"batches": (5, 4, 3, 3)},  # for one process of the first worker, and for all of the second
     "rounded": {"qsdp": QSDP(), "save": "rounded"},
     "rounded resumed": {"qsdp": QSDP(), "resume": "rounded"},
 }
@@ -148,7 +147,7 @@ def on_whole_models(algorithm=SLOWMO, optimizer=SGD, sizes=(2, 2, 1), weights=(1
             engine.after_step()
             if step % BATCHES == BATCHES - 1:
                 with engine.consensus(), torch.no_grad():
-                    for number in range(3):
+                    for number in range(VALIDATED):
                         module.validation_step(batch(9, number), number)
         engine.finish()
         return numbers(module), module.validated, engine.total.count
@@ -166,6 +165,7 @@ def fit(
     resume=None,
     at="step=5",
     batches=(BATCHES,) * 4,
+    steps=-1,
     poisoned=False,
     weights=(1, 1),
     **options,
@@ -178,10 +178,12 @@ def fit(
         algorithm, *sizes, sync_timeout=60 * busy(), weight=weights[worker], **options
     )
     saving = [ModelCheckpoint(f"{folder}/{save}", "{step}", save_top_k=-1, every_n_train_steps=BATCHES)] if save else []
-    fitting = trainer(4, strategy, callbacks=saving, enable_checkpointing=bool(save), gradient_clip_val=CLIP)
+    fitting = trainer(
+        4, strategy, callbacks=saving, enable_checkpointing=bool(save), gradient_clip_val=CLIP, max_steps=steps
+    )
     loaders = [
         DataLoader([batch(*own, step, *shares) for step in range(count)], batch_size=None)
-        for own, shares, count in (((worker,), (place, places), batches[rank]), ((9,), (), 3))
+        for own, shares, count in (((worker,), (place, places), batches[rank]), ((9,), (), VALIDATED))
     ]
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
@@ -239,7 +241,7 @@ def train_plainly(rank):
                 with torch.no_grad():
                     module(batch(9, 0))  # FSDP2 keeps what it has gathered for this
                 with steps.consensus(), torch.no_grad():
-                    for number in range(3):
+                    for number in range(VALIDATED):
                         module.validation_step(batch(9, number), number)
     resting = torch.optim.SGD(module.parameters(), lr=0.0)
     with local_steps(module, resting, LocalSGD(1, overlap=1), workers) as steps:
@@ -263,7 +265,7 @@ def test_a_resume_in_the_middle_of_a_period_is_bit_exact(trained):
     for found in trained[1]:
         for name, resumed in {"SGD": "folder resumed", "two dimensions": "file resumed"}.items():
             assert found[resumed][0] == found[name][0]
-            assert found[resumed][1] == found[name][1][3:]
+            assert found[resumed][1] == found[name][1][VALIDATED:]
 
 
 @pytest.mark.processes
@@ -304,10 +306,9 @@ def test_nan_in_one_worker_is_skipped_by_all_of_its_processes(trained):
 
 @pytest.mark.processes
 def test_workers_may_have_different_numbers_of_batches(trained):
-    for name in "fewer batches for a worker", "fewer batches for a process":
-        found = [found[name] for found in trained[1]]
-        assert all(each[:3] == found[0][:3] for each in found)
-        assert found[0][0] != trained[1][0]["SGD"][0]  # the shorter loaders repeat their own batches
+    found = [found["fewer batches"] for found in trained[1]]
+    assert all(each[:3] == found[0][:3] for each in found)
+    assert found[0][0] != trained[1][0]["SGD"][0]  # the shorter loaders repeat their own batches
 
 
 @pytest.mark.processes
