@@ -52,6 +52,7 @@ UNEVEN = {
 @on_workers(2, each=[*UNEVEN])
 def test_uneven_inputs_end_with_equal_models_after_the_syncs_of_the_longest(workers, case):
     algorithm, lengths, tracks = UNEVEN[case]
+    workers.poll_seconds = 0.05
     model, optimizer = prepare()
     with local_steps(model, optimizer, algorithm, workers, track_skipped_steps=tracks) as steps:
         run_epochs(model, optimizer, workers.rank, lengths, model.join)

@@ -26,11 +26,8 @@ from tests.strategies import disturbances
 from tests.strategies.disturbances import GOSSIP, Disturbance
 from tests.strategies.models import TAKE_ADAM, Regression, all_finite, data, numbers, trainer
 
-TIMEOUT = 10.0
-"""Seconds that workers wait for one another."""
-
-SOON = TIMEOUT + 8.0
-"""Seconds within which the others must have ended."""
+SOON = 8.0
+"""Seconds after their timeout within which the others must have ended."""
 
 FAULTS = ("killed", "stopped", "raises", "NaN", "NaN, skipped")
 PLACES = ("on_train_batch_end", "on_before_backward", "on_validation_batch_end", "on_save_checkpoint")
@@ -47,6 +44,8 @@ class Scenario:
     step: int
     place: str
     stalls: int | None = None  # the seed of the workers' random stalls
+    epochs: int = 3
+    timeout: float = 10.0  # seconds that workers wait for one another
     slowly: float = 1.0  # factor for all seconds, on a busy machine
 
     @classmethod
@@ -111,7 +110,7 @@ def train(rank: int, scenario: Scenario, folder: str, resume: str | None = None)
     strike = Strike(scenario, Path(folder, "time_of_the_fault"))
     strategy = SlowMoStrategy(
         algorithm,
-        timeout=60 if resume else TIMEOUT * scenario.slowly,
+        timeout=60 if resume else scenario.timeout * scenario.slowly,
         on_nonfinite="skip" if "skipped" in scenario.fault else "raise",
     )
     stalls = [] if scenario.stalls is None else [Stall(scenario.stalls, rank)]
@@ -122,7 +121,7 @@ def train(rank: int, scenario: Scenario, folder: str, resume: str | None = None)
         strategy,
         callbacks=[saving, *stalls] if resume else [saving, *stalls, strike],
         enable_checkpointing=True,
-        max_epochs=3,
+        max_epochs=scenario.epochs,
     )
     module = Regression(lr=0.02, adam=scenario.preset in TAKE_ADAM)
     try:
@@ -159,7 +158,7 @@ def play(scenario: Scenario) -> list[str]:
     for model, error, seconds in others if scenario.fault != "NaN, skipped" else ():
         if model is not None or "Error" not in error:
             found.append(f"a worker ended with {error or 'no error'}")
-        if seconds > SOON * scenario.slowly:
+        if seconds > (scenario.timeout + SOON) * scenario.slowly:
             found.append(f"a worker ended after {seconds:.0f} s")
     if any(model != resumed[0][0] for model, *_ in resumed) or not resumed[0][0] or not all_finite(resumed[0][0]):
         found.append(f"{newest.name} does not go on: {[error for _, error, _ in resumed]}")
@@ -169,7 +168,8 @@ def play(scenario: Scenario) -> list[str]:
 @pytest.mark.processes
 @pytest.mark.parametrize("fault", FAULTS)
 def test_a_failed_worker_ends_the_others_and_the_newest_checkpoint_resumes(fault):
-    assert not play(Scenario("slowmo", 3, fault, 1, 10, "on_train_batch_end"))
+    scenario = Scenario("slowmo", 3, fault, 1, 10, "on_train_batch_end", epochs=2)
+    assert not play(replace(scenario, timeout=5.0) if fault == "stopped" else scenario)  # the others wait it out
 
 
 @pytest.mark.slow

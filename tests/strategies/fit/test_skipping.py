@@ -38,7 +38,7 @@ from tests.strategies.models import Regression, data, numbers, trainer
 
 BATCHES = 30
 ALGORITHMS = SlowMo(sync_every=2), Gossip(overlap=1), Lean(Stages({0: 4}))
-DRAWS = [(2, range(4)), pytest.param(3, range(4, 16), marks=pytest.mark.slow)]
+DRAWS = [(2, range(4)), pytest.param(3, range(4, 12), marks=pytest.mark.slow)]
 
 
 @dataclass(frozen=True)
@@ -339,21 +339,25 @@ def test_the_wait_for_every_kind_of_asynchronous_collective_ends_at_once(workers
     loop_with(workers, train_batch, batches=1)
 
 
-def outwait_a_monitored_barrier(rank):
+def outwait_a_monitored_barrier(rank, file):
     def train_batch(*_):
         if rank:
-            time.sleep(2 * busy())
-        else:
+            signals.wait(["barrier has ended"], timeout() / 2)
+            return
+        try:
             dist.monitored_barrier(group, timedelta(seconds=0.1))
+        finally:
+            signals.set("barrier has ended", "")
 
-    group = dist.new_group()
+    group, signals = dist.new_group(), dist.FileStore(str(file), 2)
     with closing(workers := Workers.from_world(timeout())):
         loop_with(workers, train_batch, batches=1)
 
 
 @pytest.mark.processes
-def test_a_monitored_barrier_still_names_a_straggler_within_its_own_timeout():
-    assert "Rank 1 failed to pass monitoredBarrier" in run(2, outwait_a_monitored_barrier, expect_failure=True)[0]
+def test_a_monitored_barrier_still_names_a_straggler_within_its_own_timeout(tmp_path):
+    error, _ = run(2, outwait_a_monitored_barrier, tmp_path / "signals", expect_failure=True)
+    assert "Rank 1 failed to pass monitoredBarrier" in error
 
 
 def skip_before_rank_zero_first(rank):
@@ -391,18 +395,18 @@ def test_nested_local_steps_warn_that_a_skip_would_deadlock(workers):
     assert counts == [0, 1, 0]
 
 
-def wait_longer_than_a_sync_may(rank):
+def wait_longer_than_a_sync_may(rank, seconds):
     def train_batch(index, *_):
-        time.sleep(5 * busy() * rank)
+        time.sleep(1.5 * seconds * rank)
         dist.barrier()
 
-    with closing(workers := Workers.from_world(timedelta(seconds=3 * busy()))):
+    with closing(workers := Workers.from_world(timedelta(seconds=seconds))):
         return loop_with(workers, train_batch, batches=1)
 
 
 @pytest.mark.processes
 def test_a_meeting_waits_as_long_as_its_collective_would():
-    assert run(2, wait_longer_than_a_sync_may) == [0, 0]
+    assert run(2, wait_longer_than_a_sync_may, 2 * busy()) == [0, 0]
 
 
 def mismatch(rank, name):

@@ -66,7 +66,7 @@ def node(index: int, folder: Path, settings: list[dict[str, Any]]) -> str:
     os.chdir(folder / own.get("disk", ""))
     if "largest file" in own:  # writes then fail as on a full disk, also for root
         resource.setrlimit(resource.RLIMIT_FSIZE, (own["largest file"],) * 2)
-    startup.REPORT_AFTER = 0.2
+    startup.REPORT_AFTER, startup.LINGER = 0.2, own.get("linger", startup.LINGER)
     lightning_slowmo.__version__ = own.get("version", lightning_slowmo.__version__)
 
     class Record(logging.Handler):
@@ -106,7 +106,7 @@ def start(folder: Path, *settings: dict[str, Any]) -> list[str]:
 @pytest.mark.parametrize("variable", [pytest.param("MASTER_ADDR", marks=slow), "MASTER_PORT"])
 def test_nodes_with_different_endpoints_report_what_they_wait_for(tmp_path, variable):
     wrong = {"MASTER_ADDR": NO_HOST, "MASTER_PORT": str(free_port())}[variable]
-    timeout = {"timeout": 2 * busy()}
+    timeout = {"timeout": 2 * busy(), "linger": 0}  # the second node cannot read the cause from the first
     first, second = start(tmp_path, timeout, timeout | {"env": {variable: wrong}})
     assert "Waiting for 1 of 2 processes at 127.0.0.1:" in first.partition("raised")[0]
     assert "missing ranks: 1. Check" in first
