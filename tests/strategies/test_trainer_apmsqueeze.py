@@ -130,12 +130,22 @@ def test_the_step_of_the_freeze_is_printed_once_and_logged(tmp_path, caplog):
     assert [row["sync/freeze_step"] for row in rows][:3] == ["", "3", "3"]
 
 
-@pytest.mark.parametrize("saved_at", [12, 24, 29, 32])
-def test_a_resumed_run_freezes_at_the_same_step(saved_at, tmp_path):
-    whole, resumed, path = Scheduled(rise(3), "epoch"), Scheduled(rise(3), "epoch"), tmp_path / "saved.ckpt"
-    assert fit(whole, callbacks=[SaveAt(path, saved_at)], max_steps=36) == 29
-    fit(resumed, resume=path, max_steps=36)
-    assert numbers(resumed) == numbers(whole)
+SAVED_AT = 12, 24, 29, 32
+
+
+@pytest.fixture(scope="module")
+def whole_run(tmp_path_factory):
+    """The folder of a run's checkpoints, and its last weights."""
+    folder, module = tmp_path_factory.mktemp("whole"), Scheduled(rise(3), "epoch")
+    assert fit(module, callbacks=[SaveAt(folder / f"{step}.ckpt", step) for step in SAVED_AT], max_steps=36) == 29
+    return folder, numbers(module)
+
+
+@pytest.mark.parametrize("saved_at", SAVED_AT)
+def test_a_resumed_run_freezes_at_the_same_step(whole_run, saved_at):
+    (folder, expected), resumed = whole_run, Scheduled(rise(3), "epoch")
+    fit(resumed, resume=folder / f"{saved_at}.ckpt", max_steps=36)
+    assert numbers(resumed) == expected
 
 
 WORDS = torch.multinomial(torch.arange(1.0, 1001) ** -1.2, 9600, True, generator=torch.Generator().manual_seed(0))

@@ -65,10 +65,15 @@ def train_plainly(rank, strategy):
     return numbers(module)
 
 
+@pytest.fixture(scope="module")
+def with_ddp():
+    return run_trainers(1, train_plainly, "ddp")
+
+
 @pytest.mark.processes
 @pytest.mark.parametrize("name", ["local_sgd", "dpsgd", "sgp", "lean", "lean_auto"])
-def test_one_worker_that_only_averages_trains_as_without_a_strategy(name):
-    assert run_trainers(1, train_plainly, name) == run_trainers(1, train_plainly, "ddp")
+def test_one_worker_that_only_averages_trains_as_without_a_strategy(with_ddp, name):
+    assert run_trainers(1, train_plainly, name) == with_ddp
 
 
 def train_on_one_node(rank, adam):
@@ -78,7 +83,7 @@ def train_on_one_node(rank, adam):
         module = Regression(momentum=0.9, adam=adam, batch_norm=True)
         with warnings.catch_warnings(record=True) as caught:
             warnings.simplefilter("always")
-            trainer(2, strategy).fit(module, data(rank), data(9))
+            trainer(2, strategy).fit(module, data(rank), data(9, 4))
         results[name] = numbers(module), "".join(str(w.message) for w in caught if "one worker" in str(w.message))
     return results
 

@@ -89,11 +89,11 @@ class Stateful(Regression):
 
 def in_trainer(module, ddp, options):
     strategy = DDPStrategy(**options) if ddp else SlowMoStrategy(LocalSGD(1), **options)
-    trainer(2, strategy, max_epochs=1).fit(module, data(module.rank))
+    trainer(2, strategy, max_epochs=1).fit(module, data(module.rank, 12))
 
 
 def loop(module, model, optimizer, backward):
-    for batch in data(module.rank):
+    for batch in data(module.rank, 12):
         optimizer.zero_grad()
         backward(model(batch))
         optimizer.step()
@@ -120,9 +120,10 @@ def train_with_options(rank, train):
 
     dist.init_process_group("gloo")
     warnings.simplefilter("ignore", FutureWarning)
-    buffers = [[trained(ddp, options)[0] for options in BUFFERS] for ddp in (True, False)]
+    of_ddp, ours = ([trained(ddp, options) for options in BUFFERS] for ddp in (True, False))
+    buffers = [[seen for seen, _ in fits] for fits in (of_ddp, ours)]
     halves = [dict([*TUNING.items()][start::2]) for start in (0, 1)]  # neighbours in the table exclude each other
-    return buffers, trained(False, {}), [trained(False, options) for options in halves]
+    return buffers, ours[BUFFERS.index({})], [trained(False, options) for options in halves]
 
 
 @pytest.mark.processes

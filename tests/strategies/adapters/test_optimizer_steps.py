@@ -2,7 +2,7 @@
 
 import weakref
 from contextlib import suppress
-from functools import partial
+from functools import cache, partial
 
 import pytest
 import torch
@@ -123,6 +123,7 @@ def run_batches(rank, model, optimizer, take_step, backward=torch.Tensor.backwar
         take_step(optimizer, index)
 
 
+@cache
 def train_plainly(algorithm, build, take_step):
     def train(workers):
         model = Regression().net
@@ -188,6 +189,7 @@ class StepsDirectly(Regression):
         return self.build(self.parameters())
 
 
+@cache
 def fit(build, take_step):
     module = StepsDirectly(build, take_step)
     fitting = trainer(1, SimulatedStrategy(ALGORITHMS["slowmo"], 2))

@@ -2,6 +2,7 @@
 
 from dataclasses import fields, is_dataclass
 from datetime import timedelta
+from functools import cache
 
 import pytest
 import torch
@@ -52,7 +53,9 @@ def parsed_twice(kind, /, **arguments):
 
 
 def cases(quick):
-    strategies = [(SlowMoStrategy, name) for name in PRESETS] + [(SimulatedStrategy, name) for name in DISTINCT_PRESETS]
+    strategies = [(SlowMoStrategy, name) for name in PRESETS]
+    simulated = [name for name in DISTINCT_PRESETS if name in quick or name not in SHARDED_PRESETS]
+    strategies += [(SimulatedStrategy, name) for name in simulated]
     strategies += [(SlowMoModelParallelStrategy, name) for name in SHARDED_PRESETS]
     return [
         pytest.param(kind, name, marks=[] if kind is SlowMoStrategy or name in quick else [pytest.mark.slow])
@@ -60,15 +63,19 @@ def cases(quick):
     ]
 
 
+@cache
+def given_by_class(kind, algorithm, **others):
+    """Return the algorithms of :func:`parsed_twice` for a class, which several presets may share."""
+    return [each.algorithm for each in parsed_twice(kind, algorithm={"class_path": path_of(algorithm)}, **others)]
+
+
 @pytest.mark.parametrize(("kind", "name"), cases(quick=["lean"]))
 def test_a_preset_is_given_by_its_class_or_by_settings_beside_a_name(kind, name):
     preset, others = PRESETS[name], {} if kind is SlowMoStrategy else {"workers": 2}
     first_of_class = next(other for other in PRESETS if type(PRESETS[other]) is type(preset))
-    for expected, arguments in (
-        (type(preset)(), {"algorithm": {"class_path": path_of(type(preset))}}),
-        (preset, {"algorithm": first_of_class, **settings_of(preset)}),
-    ):
-        assert [strategy.algorithm for strategy in parsed_twice(kind, **arguments, **others)] == [expected] * 2
+    assert given_by_class(kind, type(preset), **others) == [type(preset)()] * 2
+    strategies = parsed_twice(kind, algorithm=first_of_class, **settings_of(preset), **others)
+    assert [strategy.algorithm for strategy in strategies] == [preset] * 2
 
 
 NESTED = {name: algorithm for name, algorithm in VARIANTS.items() if "Adam" not in name}
