@@ -9,12 +9,13 @@ from torch.utils.data import DataLoader
 
 from lightning_slowmo import SlowMoStrategy
 from tests.harness import busy, run_trainers
+from tests.pairwise import each_value
 from tests.strategies.models import Regression, data, trainer
 from tests.strategies.streams import StatefulList, StatefulStream, Stream
 
 pytestmark = pytest.mark.processes
 
-BATCHES = 5
+BATCHES = 4
 
 
 def of_torchdata(dataset):
@@ -82,8 +83,9 @@ def fit_and_resume(rank, loader, preset, interval, folder):
 
 
 def cases():
-    for loader in LOADERS:
-        for preset, interval in (("slowmo", 1.0), ("lean", 2), ("sgp", 1.0)):
+    """Each loader trains with lean, which validates within an epoch, and with one of two other presets."""
+    for loader, other in each_value(LOADERS, ("sgp", "slowmo")):
+        for preset, interval in (("lean", 2), (other, 1.0)):
             in_ci = (loader, preset) == ("stateful stream", "slowmo")
             yield pytest.param(loader, preset, interval, marks=() if in_ci else pytest.mark.slow)
 

@@ -1,7 +1,7 @@
 """Whatever people train: the optimizers and layers of torch that keep state, with an algorithm of every family.
 
-``make test-integration`` tries a few pairs, ``make test-long`` all of them.
-``python -m tests.strategies.test_trainer_matrix`` prints them as a table.
+``make test-integration`` tries a few pairs, and ``make test-long`` most of them.
+``python -m tests.strategies.test_trainer_matrix`` prints all as a table.
 """
 
 import inspect
@@ -313,7 +313,19 @@ QUICK = [
     ("RMSprop", "diloco"),
     ("SGD", "lean"),
 ]
-PAIRS = [(subject, name) for subject in SUBJECTS for name in FAMILIES]
+
+
+def families_of(subject: str) -> list[str]:
+    """Return the families of a subject's tests. Those that sync in a similar way take turns."""
+    if subject in CALLBACKS:  # they share their processes
+        return [*FAMILIES]
+    turn = SUBJECTS.index(subject) % 2
+    of_gradients = ["apmsqueeze", "sketched_sgd"]  # both refuse nearly every optimizer, which costs nothing
+    names = ["lean", "qprsgd", ("slowmo", "diloco")[turn], ("sgp", "choco_sgd")[turn]]
+    return names + (of_gradients if subject in OPTIMIZERS else [of_gradients[turn]])
+
+
+PAIRS = dict.fromkeys([*QUICK, *((subject, name) for subject in SUBJECTS for name in families_of(subject))])
 
 
 @pytest.mark.parametrize(

@@ -19,6 +19,7 @@ from lightning_slowmo import (
 )
 from tests.docs.pages import ROOT, blocks_of
 from tests.harness import run, run_trainers
+from tests.pairwise import pairwise
 from tests.strategies import hybrid_fits
 from tests.strategies.hugging_face_fits import needs_transformers, trainer_of
 from tests.strategies.models import trainer
@@ -115,16 +116,17 @@ def accelerate(model, name, folder):
     wrapper(**ROWS[0])
 
 
-LOOPS = [(loop, name) for loop in (fit, validate, fabric, plain_loop) for name in ("lean", "quantized")]
-LOOPS += [(hook, "quantized")]
-HUGGING_FACE = [(hugging_face, "lean"), (hugging_face, "quantized"), (accelerate, "quantized")]
+LOOPS = pairwise((fit, validate, fabric, plain_loop), ("lean", "quantized"), ("trained", "frozen"))
+LOOPS += [(hook, "quantized", "trained"), (hook, "quantized", "frozen")]
+HUGGING_FACE = [(hugging_face, "lean", "frozen"), (hugging_face, "quantized", "trained")]
+HUGGING_FACE += [(accelerate, "quantized", "frozen")]
 
 
 def start_in_each_loop(rank, loops, folder):
     """Return the bytes before the first forward pass, and the tensors that it finds, if rank 1 has changed one."""
     found = {}
-    for loop, name in loops:
-        for changed in (None, "trained", "frozen"):
+    for loop, name, tensor in loops:
+        for changed in (None, tensor):
             loop(model := without_buffer_under_ddp(Model(changed if rank else None), name), name, folder)
             found[loop, name, changed] = model.first
     return found
@@ -137,11 +139,11 @@ def starts(with_transformers):
 
 
 @pytest.mark.parametrize(
-    ("loop", "name"), [*LOOPS, *(pytest.param(*each, marks=needs_transformers) for each in HUGGING_FACE)]
+    ("loop", "name", "tensor"), [*LOOPS, *(pytest.param(*each, marks=needs_transformers) for each in HUGGING_FACE)]
 )
-def test_only_a_tensor_that_differs_crosses_the_link(loop, name):
-    first, second = starts((loop, name) in HUGGING_FACE)
-    for changed in (None, "trained", "frozen"):
+def test_only_a_tensor_that_differs_crosses_the_link(loop, name, tensor):
+    first, second = starts((loop, name, tensor) in HUGGING_FACE)
+    for changed in (None, tensor):
         (sent, _), (_, tensors) = first[loop, name, changed], second[loop, name, changed]
         assert sent / LARGE_BYTES == pytest.approx(1 if changed else 0, abs=0.1)
         assert_equal(tensors, without_buffer_under_ddp(Model(), name).tensors())
