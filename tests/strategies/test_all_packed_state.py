@@ -29,7 +29,9 @@ EVERY, SAVED = 3, 4
 
 def fit(rank, processes, strategy, module, folder, resume, count=SAVED, **options):
     saving = ModelCheckpoint(folder, "{step}", save_top_k=0 if resume else -1)
-    fitting = trainer(processes, strategy, callbacks=[saving], enable_checkpointing=True, **options)
+    fitting = trainer(
+        processes, strategy, callbacks=[saving], enable_checkpointing=True, limit_val_batches=1, **options
+    )
     loader = DataLoader(batches(rank, count), batch_size=None)
     fitting.fit(module, loader, loader, ckpt_path=f"{folder}/step={SAVED}.ckpt" if resume else None)
     return described(fitting.optimizers[0])

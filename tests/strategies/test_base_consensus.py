@@ -39,8 +39,8 @@ def train(rank, algorithm, validate, folder=None):
         saving = ModelCheckpoint(folder, "{step}", monitor="val_loss", save_top_k=-1, save_on_train_epoch_end=False)
         arguments = {"val_check_interval": 3, "callbacks": saving, "enable_checkpointing": True}
     fitting = trainer(2, SlowMoStrategy(algorithm), **arguments)
-    fitting.fit(module, data(rank), data(9) if validate else None)
-    tested = fitting.test(module, data(9), verbose=False)
+    fitting.fit(module, data(rank), data(9, 8) if validate else None)
+    tested = fitting.test(module, data(9, 8), verbose=False)
     return module.trained, module.validated, module.metrics, numbers(module), tested
 
 
@@ -161,7 +161,7 @@ def export(rank, folder):
         fitting = trainer(2, SlowMoStrategy(SlowMo(sync_every=4)), callbacks=callbacks)
         with fitting.strategy.consensus():  # before fit there is nobody to meet
             pass
-        fitting.fit(module, data(rank), data(9))
+        fitting.fit(module, data(rank), data(9, 8))
         with fitting.strategy.consensus():
             final = numbers(module)
         results += [final, *((c.own, c.held, c.after) for c in callbacks)]

@@ -69,7 +69,7 @@ def fit(rank, module, *callbacks, validates=False, resume=None):
     saves = any(isinstance(each, ModelCheckpoint) for each in callbacks)
     options = {"callbacks": [*callbacks], "enable_checkpointing": saves, "max_epochs": 3}
     loader = torch.utils.data.DataLoader(batches, batch_size=None)
-    trainer(2 - simulated, strategy, **options).fit(module, loader, data(9) if validates else None, ckpt_path=resume)
+    trainer(2 - simulated, strategy, **options).fit(module, loader, data(9, 4) if validates else None, ckpt_path=resume)
     return numbers(module), strategy.report.bytes_sent
 
 

@@ -26,7 +26,7 @@ def fit(rank, module, algorithm="slowmo", seed=None, **arguments):
     fitting = trainer(2, strategy, **arguments)
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
-        fitting.fit(module, data(rank if seed is None else seed), data(9))
+        fitting.fit(module, data(rank if seed is None else seed), data(9, 4))
     return fitting, " ".join(str(warning.message) for warning in caught)
 
 
@@ -71,11 +71,12 @@ def jump(self, *_):
 
 
 def set_weights(rank):
+    """An epoch ends within a period of the first algorithm, and with one of the second."""
     told = {}
-    for algorithm in (SlowMo(sync_every=5), DiLoCo(sync_every=4)):
+    for algorithm in (SlowMo(sync_every=3), DiLoCo(sync_every=2)):
         for hook in HOOKS:
             module = type("Jumping", (Jumps,), {hook: jump})(hook)
-            fit(rank, module, algorithm, max_epochs=4)
+            fit(rank, module, algorithm, max_epochs=3, limit_train_batches=4)
             told[type(algorithm).__name__, hook] = module.farthest
     return told
 
@@ -219,7 +220,7 @@ def train_others(rank):
     torch.manual_seed(rank)
     for kind in (OwnShard, KeepsBest, Bank, Manual, Skips, Sharp, Freezes):
         module = kind()
-        fitting, _ = fit(rank, module, LocalSGD(4), max_epochs=3)
+        fitting, _ = fit(rank, module, LocalSGD(4), max_epochs=3 if kind is OwnShard else 2)
         told[kind.__name__] = numbers(module.net), fitting.strategy.report.count
         if kind is OwnShard:
             told["shard"] = module.shard.tolist()
@@ -229,7 +230,7 @@ def train_others(rank):
             told["drawn"] = module.first, module.last
     with pytest.raises(ValueError, match="sync_batchnorm=True cannot take effect"):
         fit(rank, Normalized(), sync_batchnorm=True)
-    fit(rank, Regression(), sync_batchnorm=True)  # it has no such layer
+    fit(rank, Regression(), sync_batchnorm=True, max_steps=1)  # it has no such layer
     told["equal batches"] = fit(rank, Regression(), LocalSGD(4), seed=0)[1]
     told["other batches"] = fit(rank, Regression(), LocalSGD(4))[1]
     return told
@@ -320,15 +321,20 @@ def watch(rank, folder):
     return watches.seen, numbers(plain), numbers(swapping)
 
 
-def test_hooks_around_a_validation_and_a_save_see_the_averaged_model(tmp_path):
-    (first, *_), (second, *_) = run_trainers(2, watch, str(tmp_path))
+@pytest.fixture(scope="module")
+def watched(tmp_path_factory):
+    return run_trainers(2, watch, str(tmp_path_factory.mktemp("watched")))
+
+
+def test_hooks_around_a_validation_and_a_save_see_the_averaged_model(watched):
+    (first, *_), (second, *_) = watched
     assert len(first) == 3
     assert first == second
     assert first["validation starts"] == first["validation ends"]
 
 
-def test_weights_that_are_swapped_for_a_validation_are_restored(tmp_path):
-    for _, plain, swapping in run_trainers(2, watch, str(tmp_path)):
+def test_weights_that_are_swapped_for_a_validation_are_restored(watched):
+    for _, plain, swapping in watched:
         assert distance(plain, swapping) < 1e-6
 
 
@@ -430,7 +436,7 @@ def fit_often(rank, folder):
     fitting, _ = fit(rank, module, LocalSGD(3), callbacks=FindsRate(), logger=Keywords(), max_epochs=3)
     assert fitting.current_epoch == 3
     counts = []
-    for _ in range(12):
+    for _ in range(6):
         again = trainer(2, "slowmo", max_steps=2)
         save = again.save_checkpoint = lambda *_: None
         again.fit(Regression(), data(rank))

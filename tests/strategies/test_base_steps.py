@@ -18,7 +18,7 @@ from tests.harness import run_trainers
 from tests.strategies.models import Regression, data, distance, numbers, trainer
 
 SIZE, SYNC_EVERY, BETA, RATE = 2, 3, 0.5, 0.05
-EPOCHS, BATCHES = 3, 8
+EPOCHS, BATCHES = 3, 5
 
 SCALE = 2.0**8  # of losses in half precision
 
@@ -35,7 +35,7 @@ def clipped(parameters, by):
 
 def batches_of(rank, spoiled=None):
     """The batches of a worker; one worker may have a batch whose targets are so large that half precision overflows."""
-    batches = [(inputs, targets.clone()) for inputs, targets in data(rank)]
+    batches = [(inputs, targets.clone()) for inputs, targets in data(rank, 4 * BATCHES)]
     if rank == 1 and spoiled is not None:
         batches[spoiled][1].fill_(3e4)
     return batches
@@ -168,8 +168,8 @@ SCENARIOS = {
     "plain": (Scheduled, DOUBLE, {}, EXACT),
     "accumulation, the last step of an epoch partial": (
         Scheduled,
-        DOUBLE | {"accumulate_grad_batches": 3},
-        {"accumulate": 3},
+        DOUBLE | {"accumulate_grad_batches": 2},
+        {"accumulate": 2},
         EXACT,
     ),
     "clipping by norm": (

@@ -42,7 +42,7 @@ def fit(rank, callbacks=None, module=None, strategy=None, val_seed=None, **argum
     arguments = {"max_epochs": 3, "enable_checkpointing": "ckpt" in arguments, "callbacks": callbacks} | arguments
     resume = arguments.pop("ckpt", None) or None
     fitting = trainer(2, strategy, **arguments)
-    validation = data(100 + rank if val_seed is None else val_seed)
+    validation = data(100 + rank if val_seed is None else val_seed, 8)
     fitting.fit(module, data(rank), validation, ckpt_path=resume)
     return module, fitting
 
@@ -240,7 +240,7 @@ def keep_own_average(rank, path):
     for swaps in (False, True):
         module, own = Regression(), OwnAverage(swaps)
         fitting = trainer(2, SlowMoStrategy(SlowMo(sync_every=5)), callbacks=[own])
-        fitting.fit(module, data(rank), data(9))
+        fitting.fit(module, data(rank), data(9, 8))
         ends.append(numbers(module))
     fitting.save_checkpoint(path)
     assert ends[0] == ends[1]
@@ -327,9 +327,9 @@ def use_other_entry_points(rank):
     fitting = trainer(2, SlowMoStrategy(SlowMo(sync_every=SYNC_EVERY)), max_epochs=1)
 
     def look():
-        validated = fitting.validate(module, data(9), verbose=False)
-        tested = fitting.test(module, data(9), verbose=False)
-        predicted = torch.cat(fitting.predict(module, data(9))).tolist()
+        validated = fitting.validate(module, data(9, 8), verbose=False)
+        tested = fitting.test(module, data(9, 8), verbose=False)
+        predicted = torch.cat(fitting.predict(module, data(9, 8))).tolist()
         return validated, tested, predicted, numbers(module)
 
     results["before"] = look()

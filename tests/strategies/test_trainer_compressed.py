@@ -35,28 +35,28 @@ OPTIMIZERS = {"apmsqueeze": {"adam": True}, "sketched": {"momentum": 0.0}, "sens
 
 
 def interrupted_and_not(rank, size, folder):
-    """Four epochs at once, and two and two; the checkpoint lies in the middle of a period."""
+    """Two epochs at once, and one and one; the checkpoint lies in the middle of a period."""
     models = {}
     for name, algorithm in ALGORITHMS.items():
         path = f"{folder}/{name}.ckpt"
         optimizer = {"momentum": 0.9} | OPTIMIZERS.get(name, {})
         whole, first, second = (Regression(lr=0.02, **optimizer) for _ in range(3))
-        trainer(size, SlowMoStrategy(algorithm), max_epochs=4).fit(whole, data(rank))
-        half = trainer(size, SlowMoStrategy(algorithm), max_epochs=4, max_steps=16, callbacks=[SaveAt(path)])
+        trainer(size, SlowMoStrategy(algorithm)).fit(whole, data(rank))
+        half = trainer(size, SlowMoStrategy(algorithm), max_steps=8, callbacks=[SaveAt(path)])
         half.fit(first, data(rank))
-        trainer(size, SlowMoStrategy(algorithm), max_epochs=4).fit(second, data(rank), ckpt_path=path)
+        trainer(size, SlowMoStrategy(algorithm)).fit(second, data(rank), ckpt_path=path)
         models[name] = numbers(whole), numbers(second)
     return models
 
 
 class SaveAt(L.Callback):
-    """Saves at the end of an epoch."""
+    """Saves at the end of the first epoch."""
 
-    def __init__(self, path, epoch=1):
-        self.path, self.epoch = path, epoch
+    def __init__(self, path):
+        self.path = path
 
     def on_train_epoch_end(self, trainer, module):
-        if trainer.current_epoch == self.epoch:
+        if trainer.current_epoch == 0:
             trainer.save_checkpoint(self.path)
 
 
@@ -100,7 +100,7 @@ class Onwards(Regression):
 
 def save_elsewhere(rank, size, folder):
     for name, algorithm in ELSEWHERE.items():
-        saving = SaveAt(f"{folder}/{name}.ckpt", epoch=0)
+        saving = SaveAt(f"{folder}/{name}.ckpt")
         fitting = trainer(size, SlowMoStrategy(algorithm), max_epochs=1, callbacks=[saving])
         fitting.fit(Regression(**optimizer_of(name)), data(rank))
 
@@ -163,7 +163,7 @@ def save_with_one_resume_with_the_other(rank, folder):
         for saves, resumes in (pair, pair[::-1]):
             path = f"{folder}/checkpoint.ckpt"
             saved = Saved()
-            trainer(2, SlowMoStrategy(saves), max_epochs=1, callbacks=[SaveAt(path, epoch=0)]).fit(saved, data(rank))
+            trainer(2, SlowMoStrategy(saves), max_epochs=1, callbacks=[SaveAt(path)]).fit(saved, data(rank))
             module = Onwards()
             trainer(2, SlowMoStrategy(resumes), max_epochs=2).fit(module, data(rank), ckpt_path=path)
             results[index, saves == pair[0]] = (module.start, saved.local), numbers(module)

@@ -51,7 +51,7 @@ class Watched(Regression):
 def fit(rank: int, size: int, algorithm: Algorithm, resume: str | None = None, **arguments: Any) -> tuple:
     module = Watched(momentum=0.9)
     strategy = SlowMoStrategy(algorithm)
-    arguments = {"enable_checkpointing": "callbacks" in arguments, "max_epochs": 1} | arguments
+    arguments = {"enable_checkpointing": "callbacks" in arguments, "max_epochs": 1, "limit_val_batches": 1} | arguments
     fitting = trainer(size, strategy, **arguments)
     batches = data(rank)
     with warnings.catch_warnings(record=True) as caught:

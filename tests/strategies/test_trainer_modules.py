@@ -105,7 +105,7 @@ def fit(rank, size, module, algorithm=None, **arguments):
     compiled = arguments.pop("compiled", False)
     arguments = {"val_check_interval": 5, "max_epochs": 3} | arguments
     fitting = trainer(size, SlowMoStrategy(algorithm or SlowMo(sync_every=3)), **arguments)
-    fitting.fit(torch.compile(module, backend="eager") if compiled else module, data(rank), data(9))
+    fitting.fit(torch.compile(module, backend="eager") if compiled else module, data(rank), data(9, 4))
     return {
         "trained": [module.trained[step - 1] for step in (*VALIDATED_AT, 24)],
         "seen": [*module.validated, values(module)],

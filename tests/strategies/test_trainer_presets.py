@@ -17,12 +17,19 @@ from tests.strategies.models import TAKE_ADAM, Regression, all_finite, data, dis
 SUFFIXES = {"": "popen", "_spawn": "spawn", "_fork": "fork", "_notebook": "fork"}
 
 
+def epochs_of(name):
+    """Return four epochs of 8 steps, or two if two periods end in those, or if none would end in four."""
+    period = getattr(PRESETS[name], "sync_every", 1)
+    return 2 if isinstance(period, int) and not 8 < period <= 32 else 4
+
+
 def train_presets(rank, size):
     models = {}
     for name in PRESETS:
         module = Regression(adam=name in TAKE_ADAM)
+        batches = data(rank, examples=32 - 8 * rank if size == 3 else 32)
         strategy = f"{name}_find_unused_parameters_true" if name == "lean" else name
-        trainer(size, strategy, max_epochs=4).fit(module, data(rank, examples=32 - 8 * rank if size == 3 else 32))
+        trainer(size, strategy, max_epochs=epochs_of(name)).fit(module, batches)
         models[name] = numbers(module)
     return models
 

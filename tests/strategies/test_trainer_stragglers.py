@@ -26,15 +26,15 @@ from tests.strategies.models import Regression, data, numbers, trainer
 
 pytestmark = pytest.mark.processes
 
-STALL = 19
+STALL, SLOW_PERIOD, STEPS = 9, 15, 18
 
 LEADS = {
     "overlap": (Gossip(overlap=4), 4, {}),
     "noloco": (NoLoCo(5), 5, {}),
     "squarm": (replace(PRESETS["squarm_sgd"], sync_every=5), 5, {}),
-    "dpsgd under slow updates": (SlowMo(PRESETS["dpsgd"], 30), 2, {}),
+    "dpsgd under slow updates": (SlowMo(PRESETS["dpsgd"], SLOW_PERIOD), 2, {}),
     "a time limit": (Gossip(overlap=4), 4, {"max_time": "01:00:00:00"}),
-    "nodes": (SlowMo(Gossip(overlap=3), 30), 3, {"processes_per_worker": 2}),
+    "nodes": (SlowMo(Gossip(overlap=3), SLOW_PERIOD), 3, {"processes_per_worker": 2}),
 }
 """Algorithms, and the steps that some worker can finish without any message of one that is stalled."""
 
@@ -62,7 +62,7 @@ def fit_with_a_stall(rank, folder):
         for callbacks in ([StallsUntilOthersLead(f"{folder}/{name}", lead)], []):
             strategy = SlowMoStrategy(algorithm, processes_per_worker=options.get("processes_per_worker", 1))
             fitting = trainer(4, strategy, max_epochs=1, callbacks=callbacks, max_time=options.get("max_time"))
-            fitting.fit(module := Regression(batch_norm=True), data(rank, 4 * 36))
+            fitting.fit(module := Regression(batch_norm=True), data(rank, 4 * STEPS))
             models.append(numbers(module))
     return models
 

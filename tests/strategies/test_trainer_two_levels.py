@@ -54,7 +54,7 @@ def fit(rank, strategy, batch_norm=False, resume=None, callbacks=None, **argumen
     module = Watched(batch_norm=batch_norm, momentum=0.5)
     saving = {"callbacks": callbacks, "enable_checkpointing": callbacks is not None}
     fitting = trainer(SIZE, strategy, **saving, **arguments)
-    fitting.fit(module, data(rank), data(9), ckpt_path=resume)
+    fitting.fit(module, data(rank), data(9, 4), ckpt_path=resume)
     return module, fitting
 
 

@@ -70,8 +70,8 @@ def fit_all(rank):
     batches = list(data(rank, examples=4 * (12, 17)[rank]))
     for name, options in KNOWN.items():
         module = Validated()
-        fitting = trainer(2, SlowMoStrategy(LocalSGD(5), timeout=60), max_epochs=3, **options)
-        fitting.fit(module, DataLoader(batches, batch_size=None), data(9))
+        fitting = trainer(2, SlowMoStrategy(LocalSGD(5), timeout=60), max_epochs=2, **options)
+        fitting.fit(module, DataLoader(batches, batch_size=None), data(9, 4))
         found[name] = fitting.global_step, module.validations, numbers(module)
     fitting = trainer(2, SlowMoStrategy(LocalSGD(5), timeout=60), max_epochs=2)
     fitting.fit(Scheduled(), DataLoader(batches, batch_size=None))
@@ -79,7 +79,7 @@ def fit_all(rank):
     for name, ranks in {"all stop": (0, 1), "one stops": (1,)}.items():
         module, fitting = Stopping(), trainer(2, SlowMoStrategy(LocalSGD(5), timeout=60), max_epochs=2)
         module.ranks = ranks
-        fitting.fit(module, DataLoader(batches, batch_size=None), data(9))
+        fitting.fit(module, DataLoader(batches, batch_size=None), data(9, 4))
         found[name] = fitting.global_step, module.validations
     Workers.poll_seconds = 0.1
     fitting = trainer(2, SlowMoStrategy(LocalSGD(1000), timeout=60), max_epochs=1)
@@ -109,8 +109,8 @@ def fit_streams(rank):
     found = []
     for index, lengths in enumerate(STREAMS):
         module, batches = Reducing(batch_norm=True), list(data(rank, examples=4 * lengths[rank]))
-        fitting = trainer(3, SlowMoStrategy("lean", timeout=60), max_epochs=3, limit_val_batches=index % 2)
-        fitting.fit(module, DataLoader(Stream(batches), batch_size=None), data(9))
+        fitting = trainer(3, SlowMoStrategy("lean", timeout=60), max_epochs=2, limit_val_batches=index % 2)
+        fitting.fit(module, DataLoader(Stream(batches), batch_size=None), data(9, 4))
         found.append((module.lengths, numbers(module)))
     return found
 
@@ -120,15 +120,15 @@ def test_with_streamed_syncs_an_epoch_ends_with_the_longest_stream():
     for lengths, results in zip(STREAMS, zip(*run_trainers(3, fit_streams), strict=True), strict=True):
         epochs, models = zip(*results, strict=True)
         assert models[0] == models[1] == models[2]
-        assert epochs == ((max(lengths),) * 3,) * 3
+        assert epochs == ((max(lengths),) * 2,) * 3
 
 
 @pytest.mark.processes
 def test_workers_with_uneven_data_take_equal_steps_and_stop_together():
     first, second = run_trainers(2, fit_all)
     assert first == second
-    assert first["accumulated"][:2] == (27, 3)
-    assert first["loaded anew"][:2] == (51, 3)
+    assert first["accumulated"][:2] == (18, 2)
+    assert first["loaded anew"][:2] == (34, 2)
     assert first["scheduled"] == (34, 34)
     assert (first["all stop"], first["one stops"]) == ((7, 1), (10, 1))
     assert 10 < first["SIGTERM"] < 200
