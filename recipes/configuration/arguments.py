@@ -54,9 +54,11 @@ def unread(config: DictConfig) -> list[str]:
     Args:
         config: a composed configuration that is not resolved yet.
     """
+    keys = [key for key in set_by_user(config.run) if key.partition(".")[0] in GROUPS]
+    if not keys:
+        return []
     others = OmegaConf.to_yaml(OmegaConf.masked_copy(config, [str(key) for key in config if key not in GROUPS]))
     read = re.findall(r"\$\{\.*([\w.]+)\}", others)
-    keys = [key for key in set_by_user(config.run) if key.partition(".")[0] in GROUPS]
     return [key for key in keys if not any(f"{a}.".startswith(f"{b}.") for r in read for a, b in ((key, r), (r, key)))]
 
 
