@@ -119,23 +119,23 @@ IMAGENET = Rehearsal(
 
 # A classifier stands in for the transformer, which Multi30k's rows have.
 WMT16_AS_DIGITS = "data=digits model=mlp ~data.max_tokens metric=test/loss mode=min trainer.check_val_every_n_epoch=5"
-WMT16_AS_DIGITS += " schedule.warmup_steps=400"
+WMT16_AS_DIGITS += " schedule.warmup_steps=200"
 
 WMT16_RATES = {0: 1e-4, 2000: 0.5, 3960: 0.99, 4000: 1, 4099: 0.9879}
 """From 1e-7 to 1e-3 in 4,000 steps, and then the inverse square root. This is checked without training."""
 
-WMT16_SHORT_RATES = {0: 1e-4, 200: 0.5, 396: 0.99, 400: 1, 499: 0.8953}
-"""The same with a tenth of the warm-up."""
+WMT16_SHORT_RATES = {0: 1e-4, 100: 0.5, 198: 0.99, 200: 1, 249: 0.8962}
+"""The same with a twentieth of the warm-up."""
 
 WMT16 = Rehearsal(
-    "wmt16", 2, 20 * 2 * 16, WMT16_AS_DIGITS, 25 * 20, WMT16_SHORT_RATES,
+    "wmt16", 2, 10 * 2 * 16, WMT16_AS_DIGITS, 25 * 10, WMT16_SHORT_RATES,
     {
-        "wmt16/slowmo_local_adam": Row(1e-3, 41, FLOAT * 41, 41, 0.5),
-        "wmt16/local_adam": Row(1e-3, 41, FLOAT * 41),
-        "wmt16/sgp": Row(1e-3, 500, FLOAT * 500),
-        "wmt16/slowmo_sgp": Row(1e-3, 500, FLOAT * 500, 10, 0.5),
-        "wmt16/slowmo_sgp_noaverage": Row(1e-3, 500, FLOAT * 500, 10, 0.6),
-        "wmt16/ar_adam": Row(1e-3, 500, FLOAT * 500),
+        "wmt16/slowmo_local_adam": Row(1e-3, 20, FLOAT * 20, 20, 0.5),
+        "wmt16/local_adam": Row(1e-3, 20, FLOAT * 20),
+        "wmt16/sgp": Row(1e-3, 250, FLOAT * 250),
+        "wmt16/slowmo_sgp": Row(1e-3, 250, FLOAT * 250, 5, 0.5),
+        "wmt16/slowmo_sgp_noaverage": Row(1e-3, 250, FLOAT * 250, 5, 0.6),
+        "wmt16/ar_adam": Row(1e-3, 250, FLOAT * 250),
     },
 )  # fmt: skip
 
@@ -275,14 +275,14 @@ CHOCO_TOP_1 = Rehearsal(
 )  # fmt: skip
 
 SQUARM = Rehearsal(
-    "squarm", 3, 1536, f"trainer.limit_train_batches=2 {RARE_VALIDATION}", 600,
+    "squarm", 3, 1536, f"trainer.limit_train_batches=1 {RARE_VALIDATION}", 300,
     # 300 epochs: five of warm-up, and drops to a fifth at 150 and 225.
-    {0: 0.09091, 9: 0.9091, 10: 1, 299: 1, 300: 0.2, 449: 0.2, 450: 0.04, 599: 0.04},
+    {0: 0.1667, 4: 0.8333, 5: 1, 149: 1, 150: 0.2, 224: 0.2, 225: 0.04, 299: 0.04},
     {
-        "squarm/squarm_sgd": compressed(0.1, 120, 120 * RING * SIGNS_OF_TOP_1),
-        "squarm/sparq_sgd": compressed(0.1, 120, 120 * RING * SIGNS_OF_TOP_1),
-        "squarm/choco_sgd": compressed(0.1, 600, 600 * RING * SIGNS_OF_TOP_1),
-        "squarm/dpsgd": Row(0.1, 600, FLOAT * 600 * RING),
+        "squarm/squarm_sgd": compressed(0.1, 60, 60 * RING * SIGNS_OF_TOP_1),
+        "squarm/sparq_sgd": compressed(0.1, 60, 60 * RING * SIGNS_OF_TOP_1),
+        "squarm/choco_sgd": compressed(0.1, 300, 300 * RING * SIGNS_OF_TOP_1),
+        "squarm/dpsgd": Row(0.1, 300, FLOAT * 300 * RING),
     },
 )  # fmt: skip
 
@@ -301,30 +301,35 @@ SQUARM_SCALED = Rehearsal(
 )  # fmt: skip
 
 QPRSGD = Rehearsal(
-    "qprsgd", 3, 1536, f"trainer.limit_train_batches=2 {RARE_VALIDATION}", 400,
+    "qprsgd", 3, 1536, f"trainer.limit_train_batches=1 {RARE_VALIDATION}", 200,
     # 200 epochs: five of warm-up, and drops at 100 and 150.
-    {0: 0.09091, 9: 0.9091, 10: 1, 199: 1, 200: 0.1, 299: 0.1, 300: 0.01, 399: 0.01},
+    {0: 0.1667, 4: 0.8333, 5: 1, 99: 1, 100: 0.1, 149: 0.1, 150: 0.01, 199: 0.01},
     {
-        "qprsgd/ring": compressed(0.1, 33, 33 * ALL_REDUCE * THREE_BITS),
-        "qprsgd/gossip": compressed(0.1, 33, 33 * RING * THREE_BITS),
-        "qprsgd/local_sgd": Row(0.1, 33, FLOAT * 33 * ALL_REDUCE),
+        "qprsgd/ring": compressed(0.1, 16, 16 * ALL_REDUCE * THREE_BITS),
+        "qprsgd/gossip": compressed(0.1, 16, 16 * RING * THREE_BITS),
+        "qprsgd/local_sgd": Row(0.1, 16, FLOAT * 16 * ALL_REDUCE),
     },
 )  # fmt: skip
 
+APMSQUEEZE_FREEZE = 30 * 48
+"""The steps of 30 epochs. This is checked without training, and the rehearsal freezes after a quarter of it."""
+
 APMSQUEEZE = Rehearsal(
-    "apmsqueeze", 2, 8 * 2 * 128, RARE_VALIDATION, 1600,
+    "apmsqueeze", 2, 2 * 2 * 128, f"strategy.algorithm.warmup_steps=360 {RARE_VALIDATION}", 400,
     # 200 epochs without a warm-up, and a drop at 100.
-    {0: 1, 799: 1, 800: 0.1, 1599: 0.1},
-    {
-        "apmsqueeze/resnet18": Row(1e-3, 1600, FLOAT * 1440 + 160, freeze=(1440,)),
-        "apmsqueeze/resnet18_adam": Row(1e-3, 1600, FLOAT * 1600),
-    },
+    {0: 1, 199: 1, 200: 0.1, 399: 0.1},
+    {"apmsqueeze/resnet18": Row(1e-3, 400, FLOAT * 360 + 40, freeze=(360,))},
+)  # fmt: skip
+
+APMSQUEEZE_ADAM = Rehearsal(
+    "apmsqueeze", 2, APMSQUEEZE.images, RARE_VALIDATION, 400, APMSQUEEZE.rates,
+    {"apmsqueeze/resnet18_adam": Row(1e-3, 400, FLOAT * 400)},
 )  # fmt: skip
 
 # A quarter of the run is over before the rate peaks, so the freeze follows the first step at a lower rate.
 APMSQUEEZE_WMT16 = Rehearsal(
-    "apmsqueeze_wmt16", 2, 20 * 2 * 16, WMT16_AS_DIGITS, 25 * 20, WMT16_SHORT_RATES,
-    {"wmt16/apmsqueeze": Row(1e-3, 500, FLOAT * 402 + 98 * 1.02, freeze=(401, 402))},
+    "apmsqueeze_wmt16", 2, 10 * 2 * 16, WMT16_AS_DIGITS, 25 * 10, WMT16_SHORT_RATES,
+    {"wmt16/apmsqueeze": Row(1e-3, 250, FLOAT * 202 + 48 * 1.02, freeze=(201, 202))},
 )  # fmt: skip
 
 # The papers' claims on MNIST, at full length. Each worker has as many images as one of the table's. -------------------
@@ -406,7 +411,7 @@ CIFAR10_LONG = Rehearsal(
 REHEARSALS = (
     *(CIFAR10, CIFAR10_SMALL_NETWORK, IMAGENET, WMT16, CIFAR10_SCALED, CIFAR10_SCALED_LEAN, CIFAR10_GOSSIP),
     *(IMAGENET_SCALED, IMAGENET_SCALED_LEAN, MULTI30K_SCALED, MULTI30K_SCALED_LEAN, MULTI30K_LONG),
-    *(MULTI30K_LONG_SLOWMO, CHOCO, CHOCO_TOP_1, SQUARM, QPRSGD, APMSQUEEZE, APMSQUEEZE_WMT16),
+    *(MULTI30K_LONG_SLOWMO, CHOCO, CHOCO_TOP_1, SQUARM, QPRSGD, APMSQUEEZE, APMSQUEEZE_ADAM, APMSQUEEZE_WMT16),
     *(MNIST_SLOWMO, MNIST_SQUARM, MNIST_QPRSGD, MNIST_APMSQUEEZE, CIFAR10_LONG, CIFAR10_FIT, SQUARM_SCALED),
 )
 """The first row of each table is the one that is trained if the others are not."""

@@ -24,7 +24,16 @@ from recipes.reproduce import pool
 from recipes.reproduce.__main__ import main as reproduce
 from recipes.storage.record import METRICS, Record
 from tests.recipes.rehearsal import stand_ins
-from tests.recipes.rehearsal.expected import OF_NO_PAPER, REHEARSALS, SMALL_ROWS, WMT16_RATES, Rehearsal
+from tests.recipes.rehearsal.expected import (
+    APMSQUEEZE_FREEZE,
+    OF_NO_PAPER,
+    REHEARSALS,
+    SMALL_ROWS,
+    WMT16_RATES,
+    Rehearsal,
+)
+
+pytestmark = pytest.mark.usefixtures("without_rendering")
 
 REHEARSAL_OF = {experiment: rehearsal for rehearsal in REHEARSALS for experiment in rehearsal.rows}
 
@@ -58,6 +67,10 @@ def test_the_rows_of_wmt16_have_the_whole_warm_up_that_their_rehearsal_shortens(
     make = instantiate(compose_train([f"experiment={experiment}"]).schedule)
     (scale,) = make(optimizer, total_steps=4100, steps_per_epoch=164).lr_lambdas
     assert {step: scale(step) for step in WMT16_RATES} == pytest.approx(WMT16_RATES, rel=1e-3, abs=2e-5)
+
+
+def test_apmsqueeze_has_the_whole_warm_up_that_its_rehearsal_shortens():
+    assert settings_of(["experiment=apmsqueeze/resnet18"])["strategy.algorithm.warmup_steps"] == APMSQUEEZE_FREEZE
 
 
 @pytest.fixture(scope="module")
@@ -149,9 +162,16 @@ def test_a_row_trains_what_its_file_says(experiment, rehearsed):
     assert record.metrics["test/loss"] < losses[0] / 2, "of the averaged model"
 
 
+LIKE_OTHERS = {
+    *("cifar10_small_network", "cifar10_gossip", "cifar10_fit", "imagenet_scaled", "multi30k_long"),
+    *("squarm_scaled", "mnist_qprsgd", "mnist_apmsqueeze"),
+}
+"""The tables whose first row has an algorithm and a kind of schedule that the others have too."""
+
+
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:The checkpoint was saved by", "ignore:This fit has")
-@pytest.mark.parametrize("experiment", FIRST_ROW.values())
+@pytest.mark.parametrize("experiment", [row for table, row in FIRST_ROW.items() if table not in LIKE_OTHERS])
 def test_a_row_keeps_its_schedule_on_twice_and_on_half_the_workers(experiment, corpus, tmp_path):
     skip_without_fairseq(experiment)
     rehearsal, half = REHEARSAL_OF[experiment], 16
