@@ -149,6 +149,7 @@ def test_workers_import_the_users_modules_but_no_namesake_of_a_package(tmp_path)
     assert not (tmp_path / "torchvision.py.ran").exists()
 
 
+@pytest.mark.usefixtures("without_rendering")
 def test_no_command_writes_through_a_link_of_the_folder(received, capsys):
     received()
     Path("own").mkdir()

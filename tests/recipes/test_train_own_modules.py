@@ -233,6 +233,7 @@ def test_a_misspelt_metric_of_a_built_in_module_is_found_before_training(tmp_pat
     assert not (tmp_path / "csv").exists()
 
 
+@pytest.mark.usefixtures("without_rendering")
 def test_a_module_that_logs_nothing_is_rated_by_its_training_loss(own, tmp_path, capsys):
     demo = "lightning.pytorch.demos.boring_classes.DemoModel"
     record = job.run(own(demo, *TINY, "metric=train/epoch_loss", "trainer.max_epochs=2", data=BoringDataModule))

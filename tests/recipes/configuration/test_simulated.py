@@ -177,6 +177,7 @@ def test_slower_links_take_longer_and_a_simulated_step_is_that_of_one_worker(tmp
     ("overrides", "seconds"),
     [(["trainer=simulated"], "seconds of all workers in one process"), ([], "seconds of training")],
 )
+@pytest.mark.usefixtures("without_rendering")
 def test_a_plot_says_whether_its_seconds_are_measured_or_estimated(overrides, seconds, tmp_path):
     history = {step: {"val/accuracy": 90.0 + step, "progress/seconds": step / 10} for step in (4, 9)}
     group = Group((Run(tmp_path, record(overrides=overrides), history),))
@@ -186,6 +187,7 @@ def test_a_plot_says_whether_its_seconds_are_measured_or_estimated(overrides, se
 
 @pytest.mark.slow
 @pytest.mark.processes
+@pytest.mark.usefixtures("without_rendering")
 def test_tuned_rows_are_trained_and_reported(tmp_path, capsys, monkeypatch):
     monkeypatch.chdir(tmp_path)
     few = ["trainer.max_epochs=1", "data.batch_size=8"]

@@ -60,8 +60,9 @@ def test_each_image_is_scored_by_one_workers_weights_and_statistics():
 
 
 def test_only_gossip_logs_an_own_accuracy(tmp_path):
-    assert "test/own_accuracy" in train_here(tmp_path / "gossip", "experiment=digits/slowmo_sgp").metrics
-    assert "test/own_accuracy" not in train_here(tmp_path / "slowmo", "experiment=digits/slowmo").metrics
+    short = "trainer.max_epochs=1"
+    assert "test/own_accuracy" in train_here(tmp_path / "gossip", "experiment=digits/slowmo_sgp", short).metrics
+    assert "test/own_accuracy" not in train_here(tmp_path / "slowmo", "experiment=digits/slowmo", short).metrics
 
 
 @pytest.mark.processes

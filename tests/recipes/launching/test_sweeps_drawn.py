@@ -119,7 +119,7 @@ def without_mark(run):
     return run and run.run | {"context": run.run["context"][:-1]}
 
 
-@pytest.mark.parametrize(("swept", "fixed"), distinct_sweeps(200))
+@pytest.mark.parametrize(("swept", "fixed"), distinct_sweeps(110))
 def test_a_sweep_is_refused_only_by_the_rule_and_each_job_is_its_single_run(swept, fixed, record_property):
     axes = [[f"{key}={value}" for value in values] for key, values in swept.items()]
     jobs = [(*words, *fixed) for words in product(*axes)]

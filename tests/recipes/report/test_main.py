@@ -174,6 +174,7 @@ def test_a_sweep_has_error_bars_only_with_several_seeds(seeds, has_bars, tmp_pat
     assert [series.has_yerr for series in axes.containers] == [has_bars]
 
 
+@pytest.mark.usefixtures("without_rendering")
 def test_curves_show_the_validation_loss_if_the_metric_has_no_validation_counterpart(tmp_path):
     replace(train_here(tmp_path, "trainer.max_epochs=2"), metric="test/bleu").write(tmp_path)
     main([str(tmp_path)])
@@ -259,6 +260,7 @@ def test_the_report_page_is_self_contained(outputs, tmp_path):
 
 
 @pytest.mark.processes
+@pytest.mark.usefixtures("without_rendering")
 def test_unfinished_and_broken_runs_are_named_and_left_out(outputs, tmp_path, capsys):
     mixed = tmp_path / "mixed"
     shutil.copytree(outputs / "ddp_1", mixed / "good")
@@ -425,6 +427,7 @@ def test_the_report_is_utf8_in_any_locale(tmp_path):
         assert "1.50 ± 6.35" in (tmp_path / "report" / name).read_text(encoding="utf-8")
 
 
+@pytest.mark.usefixtures("without_rendering")
 def test_an_unwritable_output_folder_names_its_option(tmp_path):
     runs(tmp_path, one=record())
     (tmp_path / "report").touch()
@@ -492,6 +495,7 @@ def test_the_papers_figures_stand_beside_ours(outputs, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.processes
+@pytest.mark.usefixtures("without_rendering")
 def test_the_curves_follow_another_metric(outputs, tmp_path):
     main([str(outputs), "--out", str(tmp_path), "--metric", "val/loss"])
     assert 'aria-label="val/loss over optimizer steps"' in (tmp_path / "index.html").read_text()
@@ -615,6 +619,7 @@ def test_a_damaged_run_is_listed_and_the_others_are_reported(file, content, tmp_
 
 
 @pytest.mark.parametrize("by_path", [False, True])
+@pytest.mark.usefixtures("without_rendering")
 def test_config_files_are_read_only_from_the_folder_that_the_user_names(by_path, tmp_path):
     calls = []
     register_resolver("noted", lambda: calls.append(1) or 0.1, replace=True)

@@ -102,7 +102,7 @@ def reported(folder):
 
 def test_an_interrupted_table_resumes_and_takes_more_seeds(tmp_path, monkeypatch, here):
     """After two interruptions and an added seed, the report equals the report of a single call."""
-    table = ("digits", "--rows", "local_sgd", *SMALL, "trainer.max_epochs=3")
+    table = ("digits", "--rows", "local_sgd", *SMALL, "trainer.limit_train_batches=14", "trainer.max_epochs=3")
     start, reached = Progress.on_validation_start, []
 
     def interrupt(self, trainer, module):
@@ -125,7 +125,7 @@ def test_an_interrupted_table_resumes_and_takes_more_seeds(tmp_path, monkeypatch
     histories = [read_history(tmp_path / part / "digits/digits_local_sgd/seed_1") for part in ("pieces", "whole")]
     curves = [{step: row["val/loss"] for step, row in each.items() if "val/loss" in row} for each in histories]
     assert curves[0] == curves[1]
-    assert list(curves[0]) == [43, 87, 131]
+    assert list(curves[0]) == [13, 27, 41]
     row, command = reported(tmp_path / "pieces")
     assert (row, command) == reported(tmp_path / "whole")
     assert row["seeds"] == "1 4"

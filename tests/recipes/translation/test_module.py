@@ -160,9 +160,10 @@ def work(rank: int, folder: str, runs: dict[str, dict]) -> dict[str, Any]:
     stop = len(data.train_dataloader()) + 3
     middle = ModelCheckpoint(folder, filename="middle", every_n_train_steps=stop)
     keep = {"enable_checkpointing": True, "callbacks": middle}
-    network, data, trainer = build(folder, slowmo(), max_epochs=3, max_steps=stop + 1, **keep)
+    without_bleu = {"val_beam": None}
+    network, data, trainer = build(folder, slowmo(), without_bleu, max_epochs=3, max_steps=stop + 1, **keep)
     trainer.fit(network, datamodule=data)
-    network, data, trainer = build(folder, slowmo(), max_epochs=3)
+    network, data, trainer = build(folder, slowmo(), without_bleu, max_epochs=3)
     seen = record(trainer)
     trainer.fit(network, datamodule=data, ckpt_path=f"{folder}/middle.ckpt")
     result |= {"resumed ids": seen["ids"], "stop": stop, "resumed weights": numbers(network)}
@@ -193,7 +194,7 @@ def work(rank: int, folder: str, runs: dict[str, dict]) -> dict[str, Any]:
 
     # Lightning's own ddp, and all-reduce of gradients here, are the same training.
     for strategy in ("ddp", "allreduce"):
-        network, data, trainer = build(folder, strategy, {"val_beam": None}, max_epochs=1, limit_train_batches=10)
+        network, data, trainer = build(folder, strategy, without_bleu, max_epochs=1, limit_train_batches=10)
         seen = record(trainer)
         trainer.fit(network, datamodule=data)
         result[strategy] = numbers(network)
@@ -649,6 +650,7 @@ def test_an_epochs_batches_do_not_depend_on_the_epochs_that_the_process_has_run(
     assert orders[0] != orders[1] != orders[2]
 
 
+@pytest.mark.usefixtures("without_rendering")
 def test_all_losses_are_in_bits_also_in_the_report_of_an_older_run(folder, tmp_path):
     from recipes.report.runs import find
 
