@@ -134,6 +134,14 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     import tests.preload  # noqa: F401
 
 
+def pytest_collection_finish(session: pytest.Session) -> None:
+    """Let the workers' fork server import Hugging Face's libraries if tests need them. Each worker would take 5 s."""
+    if any("hugging_face" in item.path.name for item in session.items):
+        from tests.harness import preload
+
+        preload("transformers.trainer", "peft", "tests.preload")  # it skips those that are not installed
+
+
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup() -> None:
     """Start the workers' fork server before a test's fixtures can change the environment that it inherits."""

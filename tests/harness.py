@@ -5,7 +5,7 @@ import multiprocessing
 from benchmarks.hosts.processes import LIMIT, WorkerFailed, busy, free_port, preload, run, run_trainers, waited
 from tests.preloaded import python
 
-__all__ = ["LIMIT", "WorkerFailed", "busy", "free_port", "run", "run_trainers", "waited"]
+__all__ = ["LIMIT", "WorkerFailed", "busy", "free_port", "preload", "run", "run_trainers", "waited"]
 
 preload("tests.preload")
 multiprocessing.set_executable(python())

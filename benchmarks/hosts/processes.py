@@ -29,9 +29,9 @@ LIMIT = 100.0
 _context = multiprocessing.get_context("forkserver")
 
 
-def preload(module: str) -> None:
-    """Make the fork server import ``module`` instead of ``benchmarks.hosts.preload``, if no worker has started."""
-    _context.set_forkserver_preload([module])
+def preload(*modules: str) -> None:
+    """Make the fork server import modules instead of ``benchmarks.hosts.preload``, if no worker has started."""
+    _context.set_forkserver_preload([*modules])
 
 
 preload("benchmarks.hosts.preload")
