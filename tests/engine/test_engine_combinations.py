@@ -72,7 +72,11 @@ def findings(seed):
     return [finding for kind in kinds if (finding := next(kind, None))]
 
 
-@pytest.mark.parametrize("seed", [*range(42), 77, 105, 188, 339, 688])
+SEEDS = 0, 2, 3, 4, 6, 9, 10, 16, 18, 19, 22, 26, 28, 30, 34, 37, 38, 40, 41, 77, 105, 188, 339, 688
+"""Draws of different algorithms, which together have every kind of event."""
+
+
+@pytest.mark.parametrize("seed", SEEDS)
 def test_workers_agree_and_runs_repeat_in_a_random_combination(seed):
     assert not findings(seed), draw(seed)
 

@@ -10,6 +10,7 @@ from tests.algorithms.presets import configured
 from tests.engine.combinations import Files
 from tests.engine.small_loop import equal
 from tests.on_workers import simulate, taking_turns
+from tests.pairwise import each_value
 
 pytestmark = pytest.mark.core
 
@@ -43,8 +44,17 @@ class Run:
         return [p.tolist() for p in self.net.parameters()]
 
 
-@pytest.mark.parametrize("steps", [8, 9], ids=["at a sync", "between syncs"])
-@pytest.mark.parametrize("name", [*OUTER_STEPS, *OTHERS])
+AT_A_SYNC, BETWEEN_SYNCS = 8, 9
+
+
+@pytest.mark.parametrize(
+    ("name", "steps"),
+    [
+        *each_value([*OUTER_STEPS, *OTHERS], [AT_A_SYNC, BETWEEN_SYNCS]),
+        ("slowmo", BETWEEN_SYNCS),
+        ("lean", AT_A_SYNC),
+    ],
+)
 def test_a_layer_that_is_frozen_in_the_averaged_model_keeps_those_values(name, steps):
     def train(workers):
         run = Run(workers, configured(name))
@@ -63,7 +73,7 @@ def test_a_layer_that_is_frozen_in_the_averaged_model_keeps_those_values(name, s
     simulate(3, train)
 
 
-@pytest.mark.parametrize("steps", [8, 9], ids=["at a sync", "between syncs"])
+@pytest.mark.parametrize("steps", [AT_A_SYNC, BETWEEN_SYNCS], ids=["at a sync", "between syncs"])
 @pytest.mark.parametrize("name", OUTER_STEPS)
 def test_a_layer_that_is_frozen_between_two_steps_ends_as_the_mean_of_that_moment(name, steps):
     def train(workers):

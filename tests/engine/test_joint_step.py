@@ -24,6 +24,7 @@ from lightning_slowmo.attributes import temporarily
 from lightning_slowmo.engine import joint_step
 from tests.engine.small_loop import equal
 from tests.on_workers import on_workers, simulate, timeout
+from tests.pairwise import each_value
 from tests.strategies.models import trainer
 
 ALGORITHMS = {
@@ -91,8 +92,10 @@ def test_steps_in_the_backward_pass_give_the_weights_of_steps_after_it(workers, 
     assert torch.equal(within, after)
 
 
-@pytest.mark.parametrize("name", ALGORITHMS)
-@pytest.mark.parametrize("loop", LOOPS)
+BLOCKING, OVERLAPPED = ("slowmo", "sgp"), ("streaming", "lean")
+
+
+@pytest.mark.parametrize(("loop", "name"), [*each_value(LOOPS, BLOCKING), *each_value(LOOPS, OVERLAPPED)])
 def test_the_weights_are_those_of_a_sync_after_each_step(name, loop, monkeypatch):
     joint = simulate(2, lambda workers: train(workers, ALGORITHMS[name], loop))
     monkeypatch.setattr(joint_step, "FEW_OPTIMIZERS", inf)

@@ -1,12 +1,13 @@
 """Which parameters workers exchange, whatever optimizers hold them and in which order."""
 
 import re
+from functools import cache
 
 import pytest
 import torch
 
 from lightning_slowmo import PRESETS, Engine, SyncError
-from tests.on_workers import taking_turns
+from tests.on_workers import simulate, taking_turns
 
 
 def regression(workers):
@@ -47,43 +48,52 @@ def test_groups_of_other_parameters_are_refused_by_name(workers):
         train(workers, "slowmo", lambda group: group[workers.rank :])
 
 
-def two_tasks(workers, name, kind, options, steps=240):
+OPTIONS = {torch.optim.Adam: {"lr": 0.003}, torch.optim.SGD: {"lr": 0.05, "momentum": 0.9}}
+
+
+def two_tasks(workers, name, kind, steps=240):
     """Train an encoder with an optimizer for each of two heads; return the largest weight and the loss."""
     torch.manual_seed(1)
     teacher = torch.nn.Sequential(torch.nn.Linear(8, 16), torch.nn.Tanh(), torch.nn.Linear(16, 4))
     encoder = torch.nn.Sequential(torch.nn.Linear(8, 16), torch.nn.Tanh())
     heads = torch.nn.ModuleList([torch.nn.Linear(16, 2), torch.nn.Linear(16, 2)])
-    optimizers = [kind([*encoder.parameters(), *head.parameters()], **options) for head in heads]
+    optimizers = [kind([*encoder.parameters(), *head.parameters()], **OPTIONS[kind]) for head in heads]
     module = torch.nn.ModuleList([encoder, heads])
     engine = Engine(PRESETS[name], optimizers, workers, module=module)
     noise = torch.Generator().manual_seed(workers.rank)
+    teacher.requires_grad_(False)
 
-    def losses(x):
-        return [(h(encoder(x)) - y).square().mean() for h, y in zip(heads, teacher(x).split(2, 1), strict=True)]
+    def loss(x, task):
+        return (heads[task](encoder(x)) - teacher(x).split(2, 1)[task]).square().mean()
 
     for _ in range(steps):
         x = torch.randn(16, 8, generator=noise)
         for index, optimizer in enumerate(optimizers):
             optimizer.zero_grad()
-            losses(x)[index].backward()
+            loss(x, index).backward()
             engine.after_backward(index=index)
             optimizer.step()
             engine.after_step(index)
     engine.finish()
     x = torch.randn(500, 8, generator=torch.Generator().manual_seed(9))
-    return max(float(p.detach().abs().max()) for p in module.parameters()), float(sum(losses(x)).detach())
+    return max(float(p.detach().abs().max()) for p in module.parameters()), (loss(x, 0) + loss(x, 1)).item()
 
 
-@taking_turns(2, each=[("slowmo", torch.optim.SGD), ("lean", torch.optim.Adam), ("osgp", torch.optim.SGD)])
-def test_a_parameter_that_two_optimizers_hold_trains_as_with_averaged_gradients(workers, case):
-    name, kind = case
-    options = {"lr": 0.003} if kind is torch.optim.Adam else {"lr": 0.05, "momentum": 0.9}
-    (_, usual), (largest, loss) = (two_tasks(workers, each, kind, options) for each in ("allreduce", name))
-    assert largest < 3
-    assert loss < 1.3 * usual
+@cache
+def on_two_workers(name, kind):
+    return simulate(2, lambda workers: two_tasks(workers, name, kind))
+
+
+@pytest.mark.parametrize(
+    ("name", "kind"), [("slowmo", torch.optim.SGD), ("lean", torch.optim.Adam), ("osgp", torch.optim.SGD)]
+)
+def test_a_parameter_that_two_optimizers_hold_trains_as_with_averaged_gradients(name, kind):
+    for (_, usual), (largest, loss) in zip(on_two_workers("allreduce", kind), on_two_workers(name, kind), strict=True):
+        assert largest < 3
+        assert loss < 1.3 * usual
 
 
 @taking_turns(2)
 def test_an_algorithm_that_replaces_the_step_refuses_a_parameter_with_two_optimizers(workers):
     with pytest.raises(ValueError, match=r"needs one optimizer from the start, which 0\.0\.weight"):
-        two_tasks(workers, "apmsqueeze", torch.optim.Adam, {"lr": 0.003})
+        two_tasks(workers, "apmsqueeze", torch.optim.Adam)

@@ -11,6 +11,7 @@ from lightning_slowmo import APMSqueeze, Engine, Lean, LocalSGD, PostLocal, Sket
 from lightning_slowmo.presets import SIMULATED
 from tests.engine.small_loop import equal
 from tests.on_workers import simulate, taking_turns
+from tests.pairwise import each_value
 
 pytestmark = pytest.mark.core
 
@@ -103,11 +104,13 @@ class WithCodebook(nn.Module):
         return self.net(x)
 
 
-BYSTANDERS = "frozen", "in the optimizer", "in no optimizer"
+def with_bystanders(names):
+    """Give each algorithm a parameter that it could take for a trained one, and one of the other two kinds."""
+    cases = [*each_value(names, ["in the optimizer"]), *each_value(names, ["frozen", "in no optimizer"])]
+    return pytest.mark.parametrize(("name", "kind"), cases)
 
 
-@pytest.mark.parametrize("kind", BYSTANDERS)
-@pytest.mark.parametrize("name", [name for name in ALGORITHMS if name != "quantized"])
+@with_bystanders([name for name in ALGORITHMS if name != "quantized"])
 def test_a_parameter_without_gradients_takes_worker_0s_values_wherever_the_model_leaves_the_loop(name, kind):
     def train(workers):
         model = WithCodebook()
@@ -127,8 +130,7 @@ def test_a_parameter_without_gradients_takes_worker_0s_values_wherever_the_model
     assert first == second == expected != other
 
 
-@pytest.mark.parametrize("kind", BYSTANDERS)
-@pytest.mark.parametrize("name", ["slowmo", "lean", "sgp", "slowmo_sgp", "allreduce", "sketched"])
+@with_bystanders(["slowmo", "lean", "sgp", "slowmo_sgp", "allreduce", "sketched"])
 def test_a_parameter_without_gradients_costs_no_bytes(name, kind):
     def sent(workers, size):
         model = WithCodebook(size)

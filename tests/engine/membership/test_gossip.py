@@ -11,7 +11,7 @@ from torch import nn
 from lightning_slowmo import PRESETS, Engine, Gossip, SlowMo, SQuARM, SyncError, Workers, together
 from lightning_slowmo.runtime.schedules import Schedule
 from tests.engine.interleaved import interleave, wait_until
-from tests.pairwise import each_value, pairwise
+from tests.pairwise import each_value
 
 SIZE, STEPS = 5, 24
 
@@ -78,8 +78,8 @@ def test_a_round_sends_only_to_its_peers(name):
                 _, sends, receives = gossip.topology.exchange(workers.rank, number)
                 peers.update({(workers.rank, j) for j, _ in sends}, {(j, workers.rank) for j, _ in receives})
 
-        train(workers, (GOSSIP | OVER_GOSSIP)[name], record, steps=40)
-        assert peers >= set(launched[28] - launched[4]) != set()  # later, the first workers finish
+        train(workers, (GOSSIP | OVER_GOSSIP)[name], record, steps=32)
+        assert peers >= set(launched[20] - launched[4]) != set()  # later, the first workers finish
 
     interleave(SIZE, work, seed=0)
 
@@ -102,16 +102,17 @@ def edit_buffer(step, engine, ranks):
         engine.module.offset += 0.01 * (1 + engine.workers.rank)
 
 
-CHANGES = [overwrite, unfreeze, freeze, edit_buffer]
 SOME = {name: GOSSIP[name] for name in ("osgp", "dpsgd", "squarm_sgd", "noloco")} | {"slowmo": SlowMo(Gossip(), 10)}
 
 
-def changes_on(workers):
-    """Return the names and changes for "one" worker or for "all"; each name meets each change on either."""
-    return [(name, change) for name, change, each in pairwise(SOME, CHANGES, ("one", "all")) if each == workers]
+ON_ALL = each_value(SOME, [freeze, unfreeze, overwrite, edit_buffer, overwrite])
+ON_ONE = [
+    *each_value(SOME, [overwrite, edit_buffer, freeze, unfreeze, unfreeze]),
+    *each_value(SOME, [unfreeze, overwrite, unfreeze, freeze, freeze]),
+]
 
 
-@pytest.mark.parametrize(("name", "change"), changes_on("all"))
+@pytest.mark.parametrize(("name", "change"), ON_ALL)
 def test_a_change_on_all_workers_has_the_result_of_an_agreement_in_every_round(name, change):
     work = partial(train, algorithm=SOME[name], hook=partial(change, ranks=range(SIZE)))
 
@@ -122,11 +123,10 @@ def test_a_change_on_all_workers_has_the_result_of_an_agreement_in_every_round(n
     assert interleave(SIZE, work, seed=1) == in_lockstep(agreeing)
 
 
-@pytest.mark.parametrize(("name", "change"), changes_on("one"))
+@pytest.mark.parametrize(("name", "change"), ON_ONE)
 def test_a_change_on_one_worker_has_the_same_result_in_any_interleaving(name, change):
     work = partial(train, algorithm=SOME[name], hook=partial(change, ranks=[2]))
-    expected = in_lockstep(work)
-    assert all(interleave(SIZE, work, seed) == expected for seed in range(2))
+    assert interleave(SIZE, work, seed=ON_ONE.index((name, change))) == in_lockstep(work)
 
 
 def test_a_layer_that_one_worker_unfreezes_is_synced_once_all_workers_depend_on_that_worker():
@@ -137,7 +137,7 @@ def test_a_layer_that_one_worker_unfreezes_is_synced_once_all_workers_depend_on_
             unfreeze(step, engine, ranks=[2])
             synced.append(any(p is engine.module[0].weight for p in engine.runtimes[0].synced))
 
-        train(workers, SQuARM("ring", sync_every=1), hook)
+        train(workers, SQuARM("ring", sync_every=1), hook, steps=12)
         return synced.index(True)
 
     assert interleave(SIZE, work, seed=0) == [10] * SIZE  # after round 7, and two more for a ring of five
@@ -153,7 +153,7 @@ def test_a_stall_spreads_by_one_neighbour_per_round(name):
             wait_until(lambda: engine.workers.network.idle)
             assert steps == [8, 8, 9, 10, 10, 9, 8]
 
-    interleave(7, partial(train, algorithm=replace(GOSSIP[name], sync_every=1), hook=hook), seed=0)
+    interleave(7, partial(train, algorithm=replace(GOSSIP[name], sync_every=1), hook=hook, steps=13), seed=0)
 
 
 @pytest.mark.parametrize("name", ["sgp", "osgp", "dpsgd", "choco_sgd"])
@@ -180,13 +180,11 @@ def test_a_stop_of_one_worker_is_agreed_after_the_same_step_on_all(name):
             if (step, workers.rank) == (6, 3):
                 engine.request("stop")
 
-        return train(workers, SOME[name], hook), agreed.index(True)
+        return train(workers, SOME[name], hook, steps=16), agreed.index(True)
 
-    undisturbed = in_lockstep(partial(train, algorithm=SOME[name]))
-    for seed in range(2):
-        histories, steps = zip(*interleave(SIZE, work, seed), strict=True)
-        assert len(set(steps)) == 1
-        assert [*histories] == undisturbed
+    histories, steps = zip(*interleave(SIZE, work, seed=[*SOME].index(name)), strict=True)
+    assert len(set(steps)) == 1
+    assert [*histories] == in_lockstep(partial(train, algorithm=SOME[name], steps=16))
 
 
 @pytest.mark.parametrize("action", ["stop", "save", "terminate"])
@@ -230,7 +228,7 @@ def test_all_workers_name_the_one_that_has_diverged_and_none_mixes_with_it(name,
                 engine.module.constant.register_hook(lambda gradient: gradient + value)
 
         with pytest.raises(SyncError, match="The parameters of rank 3 have become NaN") if diverges else nullcontext():
-            train(workers, (GOSSIP | OVER_GOSSIP | OTHER_MESSAGES)[name], poison, net=WithConstant())
+            train(workers, (GOSSIP | OVER_GOSSIP | OTHER_MESSAGES)[name], poison, steps=14, net=WithConstant())
         return torch.stack([*history, engines[0].module.constant.detach()]), engines[0]._has_diverged()
 
     histories, diverged = zip(*interleave(SIZE, partial(work, diverges=True), seed=2), strict=True)

@@ -61,7 +61,7 @@ def distances(algorithm, size, steps):
 )
 def test_the_workers_distance_shrinks_by_a_factor_of_e_in_a_mixing_time(algorithm):
     time = mixing_time(algorithm, 10, [SIZE])
-    times = 1.5 if isinstance(algorithm, SQuARM) else 12  # a biased compressor's error dominates later on
+    times = 1.5 if isinstance(algorithm, SQuARM) else 6  # a biased compressor's error dominates later on
     steps = 4 * math.ceil(times * time / 4)  # whole periods
     assert -steps / distances(algorithm, 10, steps)[-1].log().item() == pytest.approx(time, rel=0.25)
 

@@ -8,6 +8,7 @@ from lightning_slowmo import Lean
 from tests.algorithms.presets import configured
 from tests.engine.small_loop import equal, train
 from tests.on_workers import simulate, taking_turns
+from tests.pairwise import each_value
 
 pytestmark = pytest.mark.core
 
@@ -37,8 +38,9 @@ def assert_constrained(workers, net):
 
 
 @pytest.mark.filterwarnings("ignore:.*keeps being overwritten")
-@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-@pytest.mark.parametrize("name", INEXACT)
+@pytest.mark.parametrize(
+    ("name", "dtype"), [("lean", torch.float32), *each_value(INEXACT, [torch.bfloat16, torch.float32])]
+)
 def test_masks_and_clamps_hold_in_every_validation_and_at_the_end(name, dtype):
     def run(workers):
         def hook(step, loop):

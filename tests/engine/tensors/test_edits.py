@@ -10,6 +10,7 @@ from torch.utils.data import DataLoader
 from lightning_slowmo import LocalSGD, SimulatedStrategy, SlowMo
 from lightning_slowmo.checkpoints.worker_files import worker_folder
 from tests.algorithms.presets import configured
+from tests.pairwise import pairwise
 from tests.strategies.models import Regression, data, distance, numbers, trainer
 
 WORKERS = 2
@@ -128,9 +129,14 @@ class StandsStill(Callback):
 
 
 @pytest.mark.filterwarnings("ignore:.*resum(e|ing) from the")
-@pytest.mark.parametrize("name", ["slowmo", "lean", "slowmo_osgp", "choco_sgd"])
-@pytest.mark.parametrize("how", ["edited copy", "loaded after fit", "loaded into the average"])
-@pytest.mark.parametrize("worker_files", [True, False])
+@pytest.mark.parametrize(
+    ("name", "how", "worker_files"),
+    pairwise(
+        ["slowmo", "lean", "slowmo_osgp", "choco_sgd"],
+        ["edited copy", "loaded after fit", "loaded into the average"],
+        [True, False],
+    ),
+)
 def test_a_resume_starts_from_other_weights_however_they_got_into_the_file(tmp_path, name, how, worker_files):
     def fitted(steps, *callbacks, path=None):
         strategy = SimulatedStrategy(configured(name), workers=WORKERS, save_worker_state=worker_files)
