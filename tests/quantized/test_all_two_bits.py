@@ -32,7 +32,7 @@ from lightning_slowmo.quantized import spans as spans_module
 from lightning_slowmo.quantized.all_reduce import QuantizedAllReduce
 from lightning_slowmo.quantized.spans import cut
 from tests.algorithms.quantized_reference import quantize, quantize_tile, random_words
-from tests.harness import run_trainers
+from tests.harness import run, run_trainers
 from tests.strategies.models import trainer
 from tests.strategies.quantized_fits import digest, weights
 
@@ -295,7 +295,6 @@ def sharded(rank, mesh, bits):
 
 
 def on_two_nodes_of_two(rank):
-    trainer(4, "ddp", max_epochs=1).fit(Module(), DataLoader(batches(rank), None))  # starts the process group
     mesh = dist.init_device_mesh("cpu", (2, 2), mesh_dim_names=("replicate", "shard"))
     found = {"exact": weights(train(DistributedDataParallel(Network()), rank))}
     found["nodes"] = weights(with_the_hook(rank, node=rank // 2))
@@ -307,7 +306,7 @@ def on_two_nodes_of_two(rank):
 
 @pytest.mark.processes
 def test_nodes_and_shards_agree_and_follow_the_exact_all_reduce():
-    ranks, initial = run_trainers(4, on_two_nodes_of_two), weights(Network()).numpy()
+    ranks, initial = run(4, on_two_nodes_of_two), weights(Network()).numpy()
     found = ranks[0][0]
     assert np.array_equal(found["nodes"], found["buckets"])
     for name in "nodes", "unequal nodes", "shards":

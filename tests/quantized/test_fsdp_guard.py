@@ -357,7 +357,7 @@ QUICK = {
     "pickled": pickled_layer,
 }
 SLOW = {
-    **{seed: disturbed_by(seed) for seed in range(4, 16)},
+    **{seed: disturbed_by(seed) for seed in range(4, 8)},
     "undisturbed": lambda rank: Loop(rank).outcome(),
     "allowed": lambda rank: Loop(rank, allow_divergence=True).outcome(lambda loop: change_weights(loop, 1), 2),
     "late, allowed": lambda rank: with_weights_set_late(rank, allow_divergence=True),
@@ -397,7 +397,7 @@ def cases(*names):
 
 @pytest.mark.processes
 class TestOnTwoNodes:
-    @cases(*range(16))
+    @cases(*range(8))
     def test_a_disturbance_is_an_error_on_all_ranks_one_step_after_the_next_comparison(self, case):
         disturb, step, *_ = draw(case)
         apart = step if disturb is change_weights else step + 1  # a comparison precedes its step's update

@@ -131,8 +131,13 @@ def with_the_hook(rank, kind, tied=True, steps=4, **settings):
     return train(model, kind(model.parameters(), 0.1), batches(rank)[:steps])
 
 
+@cache
+def two_replicas():
+    return dist.init_device_mesh("cpu", (2, 1), mesh_dim_names=("replicate", "shard"))
+
+
 def with_the_sharded_hook(rank, kind, tied=True, steps=4, **settings):
-    mesh = dist.init_device_mesh("cpu", (2, 1), mesh_dim_names=("replicate", "shard"))
+    mesh = two_replicas()
     model = fully_shard(Network(tied), mesh=mesh["shard"])
     register_quantized_fsdp_hook(model, mesh, **settings)
     return train(model, kind(model.parameters(), 0.1), batches(rank)[:steps])
@@ -186,7 +191,7 @@ def without_a_precision(rank, path):
 def bytes_per_step(rank, kinds, saved=None, sharded=False):
     """Return the bytes of steps that each have a new optimizer, and the hook's state."""
     if sharded:
-        mesh = dist.init_device_mesh("cpu", (2, 1), mesh_dim_names=("replicate", "shard"))
+        mesh = two_replicas()
         hook = register_quantized_fsdp_hook(model := fully_shard(Network(), mesh=mesh["shard"]), mesh)
     else:
         hook = register_quantized_hook(model := DistributedDataParallel(Network()))

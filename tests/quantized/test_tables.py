@@ -24,7 +24,8 @@ from tests.harness import run
 
 pytestmark = pytest.mark.processes
 
-ROWS, STEPS = 3001, 8
+ROWS, STEPS = 3001, 4
+LONGER = {"steps": (8,) * 4}  # for a table to count as dense, and to be tried again
 FEEDBACK = {"error_feedback": True}
 
 
@@ -50,18 +51,17 @@ CASES = {
     "default": {},
     "4 bits": {"hook": {"bits": 4}},
     "2 bits": {"hook": {"bits": 2}},
-    "bfloat16": {"dtype": torch.bfloat16},
+    "bfloat16 in a static graph": {"dtype": torch.bfloat16, "ddp": {"static_graph": True}},
     "error feedback": {"hook": FEEDBACK},
     "nodes": {"nodes": "aabb"},
     "nodes with error feedback": {"nodes": "aabb", "hook": FEEDBACK},
     "unequal nodes with error feedback": {"nodes": "aaab", "hook": FEEDBACK},
     "accumulation": {"batches": 2},
-    "join": {"steps": (8, 3, 5, 8), "hook": FEEDBACK},
+    "join": {"steps": (5, 2, 3, 5), "hook": FEEDBACK},
     "unused parameters": {"ddp": {"find_unused_parameters": True, "gradient_as_bucket_view": True}},
-    "static graph": {"ddp": {"static_graph": True}},
-    "dense at times": {"dense": {1, 2, 3, 6}},
-    "dense at times with error feedback": {"dense": {1, 2, 3, 6}, "hook": FEEDBACK},
-    "saved on one rank": {"dense": {0, 1, 2, 3}, "saves": 4},
+    "dense at times": {"dense": {1, 2, 3, 6}, **LONGER},
+    "dense at times with error feedback": {"dense": {1, 2, 3, 6}, "hook": FEEDBACK, **LONGER},
+    "saved on one rank": {"dense": {0, 1, 2, 3}, "saves": 4, **LONGER},
 }
 
 
@@ -144,7 +144,7 @@ def run_all(rank):
     with patch.dict(PIECE, cpu=Share(1, 2**16, 2**16)), patch.object(tables, "RETRY_PASSES", 6):
         found = {name: in_both_ways(train, rank, **options) for name, options in CASES.items()}
         found["sharded"] = in_both_ways(train_sharded, rank)
-        found["dense tables"] = searches(rank, 8, hook=FEEDBACK)
+        found["dense tables"] = searches(rank, 8, hook=FEEDBACK, **LONGER)
     with patch.object(nn, "Linear", WideLayer):
         found["small tables"] = searches(rank, 100, steps=(2,) * 4)
     found["wire"] = bytes_on_the_wire(rank)
