@@ -41,8 +41,8 @@ STATUS = {
 STATUS |= {"name": "", "address": "", "run_id": "ours", "sync_id": "start", "steps_at_sync": 0, "syncs": 0, "steps": 0}
 
 
-async def listening(address: tuple[str, int], secret: str = "") -> asyncio.Task[None]:
-    """Start a server, and return its task once its port is open."""
+async def listening(address: tuple[str, int], secret: str = "", settled: bool = False) -> asyncio.Task[None]:
+    """Start a server, and return its task once its port is open. See :func:`rendezvous` for ``settled``."""
     start_server, opened = asyncio.start_server, asyncio.Event()
 
     async def start_and_notify(*arguments: Any, **options: Any) -> asyncio.Server:
@@ -51,18 +51,24 @@ async def listening(address: tuple[str, int], secret: str = "") -> asyncio.Task[
         return server
 
     with patch("asyncio.start_server", start_and_notify):
-        task = asyncio.create_task(Rendezvous(secret).listen(address[1], address[0]))
+        server = Rendezvous(secret)
+        task = asyncio.create_task(server.listen(address[1], address[0]))
         await asyncio.wait_for(opened.wait(), 10 * busy())
+    if settled:
+        server.start -= 1
     return task
 
 
 @contextmanager
-def rendezvous(secret: str = "") -> Iterator[tuple[str, int]]:
-    """Run a server in a thread."""
+def rendezvous(secret: str = "", settled: bool = False) -> Iterator[tuple[str, int]]:
+    """Run a server in a thread.
+
+    A new server starts no sync in its first second, which lets workers assemble. A ``settled`` one is past that.
+    """
     address, ready, task = ("127.0.0.1", free_port()), threading.Event(), []
 
     async def listen() -> None:
-        task.append(await listening(address, secret))
+        task.append(await listening(address, secret, settled))
         ready.set()
         with suppress(asyncio.CancelledError):
             await task[0]

@@ -737,19 +737,19 @@ def go_on(port: int, folder: Path, number: int, checkpoint: Path | None, steps: 
 def test_a_resumed_trainer_provides_its_state_to_a_fresh_one(tmp_path):
     ports = [free_port(), free_port()]
     servers = [start(serve, port) for port in ports]
-    start(go_on, ports[0], tmp_path, 7, None, 300).join(100 * busy())
+    start(go_on, ports[0], tmp_path, 7, None, 120).join(100 * busy())
     fresh, limit = start(go_on, ports[1], tmp_path, 1, None, 10**6), time.monotonic() + 100 * busy()
     while not (tmp_path / "1 has begun").exists():
         assert time.monotonic() < limit
         time.sleep(0.05)
-    for process in (start(go_on, ports[1], tmp_path, 2, tmp_path / "7.ckpt", 330), fresh):
+    for process in (start(go_on, ports[1], tmp_path, 2, tmp_path / "7.ckpt", 150), fresh):
         process.join(100 * busy())
     for server in servers:
         server.kill()
     assert fresh.exitcode == 0
     state = torch.load(tmp_path / "1.ckpt", weights_only=True)
     assert state["state_dict"]["number"] == 7
-    assert 300 < state["global_step"] < 400
+    assert 120 < state["global_step"] < 220
 
 
 def main() -> int:

@@ -76,7 +76,7 @@ CASES = {
 
 @pytest.fixture(scope="module")
 def address():
-    with rendezvous() as (host, port):
+    with rendezvous(settled=True) as (host, port):
         yield f"{host}:{port}"
 
 
@@ -101,7 +101,11 @@ def assert_like_fixed_workers(nets, algorithm, **options):
     torch.testing.assert_close([*nets[0].parameters()], [*fixed.parameters()], rtol=1e-9, atol=1e-9)
 
 
-@pytest.mark.parametrize("case", CASES)
+WITH_A_FAILURE = "fragments", "sparse messages with weights", "two optimizers"
+"""The cases that the test of a rollback compares with fixed workers."""
+
+
+@pytest.mark.parametrize("case", [case for case in CASES if case not in WITH_A_FAILURE])
 def test_elastic_workers_in_lockstep_equal_fixed_workers(elastic_run, case):
     algorithm, options = CASES[case]
     assert_like_fixed_workers(elastic_run(algorithm, **options), algorithm, **options)
@@ -157,7 +161,7 @@ def test_elastic_workers_agree_on_a_measured_period(address):
     assert overlap == 0
 
 
-@pytest.mark.parametrize("case", ["fragments", "sparse messages with weights", "two optimizers"])
+@pytest.mark.parametrize("case", WITH_A_FAILURE)
 def test_a_sync_that_fails_on_one_worker_is_rolled_back_on_all(elastic_run, monkeypatch, case):
     """The other workers have already averaged, updated their residuals and started the next period."""
     algorithm, options = CASES[case]
@@ -314,12 +318,12 @@ def test_every_averaging_preset_survives_a_killed_worker_and_admits_a_late_one(t
 @pytest.mark.parametrize(
     "algorithm", [*(name for name in PRESETS if name not in AVERAGING), LocalSGD(PostLocal(5))], ids=str
 )
-def test_other_algorithms_need_fixed_workers(algorithm):
+def test_other_algorithms_need_fixed_workers(address, algorithm):
     net = Net()
     optimizer = (torch.optim.Adam if algorithm == "apmsqueeze" else torch.optim.SGD)(net.parameters(), lr=0.1)
     with (
         pytest.raises(ValueError, match="needs a fixed set of workers"),
-        local_steps(net, optimizer, algorithm, Elastic("127.0.0.1:1")),
+        local_steps(net, optimizer, algorithm, Elastic(address)),
     ):
         pass
 

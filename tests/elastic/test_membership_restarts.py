@@ -2,6 +2,7 @@
 
 import re
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import chdir
 from pathlib import Path
 from threading import Event
 
@@ -42,18 +43,18 @@ def follow_the_guide(address, model):
     exec(RECIPE, {"L": L, "strategy": strategy, "model": model, "loader": DataLoader(torch.ones(1000, 2))})
 
 
-@pytest.fixture
-def saved(tmp_path, monkeypatch):
-    """The checkpoint that a worker has left at step 400."""
-    monkeypatch.chdir(tmp_path)
-    with rendezvous() as address, pytest.raises(PowerCut):
-        follow_the_guide(address, Model(batches=410))
-    return tmp_path / "checkpoints/last.ckpt"
+@pytest.fixture(scope="module")
+def saved(tmp_path_factory):
+    """The checkpoint that a worker has left at step 400, in the working directory. No test replaces it."""
+    with chdir(folder := tmp_path_factory.mktemp("worker")):
+        with rendezvous(settled=True) as address, pytest.raises(PowerCut):
+            follow_the_guide(address, Model(batches=410))
+        yield folder / "checkpoints/last.ckpt"
 
 
 def test_the_same_command_resumes(saved):
     model = Model(batches=3)
-    with rendezvous() as address, pytest.raises(PowerCut):
+    with rendezvous(settled=True) as address, pytest.raises(PowerCut):
         follow_the_guide(address, model)
     assert model.steps == [400, 401, 402]
 
@@ -73,7 +74,7 @@ def test_a_fresh_run_that_was_first_does_not_replace_the_checkpoint(saved):
                     if refused.wait(0.05 * busy()):
                         break
 
-    with rendezvous() as address, ThreadPoolExecutor(1) as pool:
+    with rendezvous(settled=True) as address, ThreadPoolExecutor(1) as pool:
         fresh = pool.submit(train_afresh)
         assert established.wait(60 * busy())
         try:

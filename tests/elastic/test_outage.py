@@ -23,7 +23,7 @@ ALGORITHMS |= {"fragments": DiLoCo(6, outer_momentum=0.5, fragments=3), "a base"
 
 @pytest.fixture(scope="module")
 def address():
-    with rendezvous() as (host, port):
+    with rendezvous(settled=True) as (host, port):
         yield f"{host}:{port}"
 
 

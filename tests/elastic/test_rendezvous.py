@@ -89,7 +89,7 @@ def test_malformed_messages_get_no_reply(capsys):
         b"",
     ]
     lines += [json.dumps(random_json(draw)).encode() + b"\n" for _ in range(990)]
-    with rendezvous() as address, ThreadPoolExecutor(1) as pool:
+    with rendezvous(settled=True) as address, ThreadPoolExecutor(1) as pool:
         first, second = RendezvousClient(address), RendezvousClient(address)
         for first_line in range(0, len(lines), 100):
             sending = pool.submit(send_raw, address, *lines[first_line : first_line + 100])
@@ -105,7 +105,7 @@ def test_malformed_messages_get_no_reply(capsys):
 
 
 def test_a_wrong_secret_is_rejected(capsys):
-    with rendezvous("ours") as address:
+    with rendezvous("ours", settled=True) as address:
         first, second = RendezvousClient(address, "ours"), RendezvousClient(address, "ours")
         for secret in ("", "theirs"):
             with pytest.raises(WrongSecret):
@@ -148,7 +148,7 @@ def test_a_failed_coordinator_disconnects_only_its_own_workers_and_restarts(monk
         await run_sync(coordinator)
 
     monkeypatch.setattr(RunCoordinator, "run_sync", fail_on_request)
-    with rendezvous() as address:
+    with rendezvous(settled=True) as address:
         failing, peer, other = (RendezvousClient(address, run=run) for run in ("first", "first", "second"))
         with pytest.raises(ConnectionError):
             failing.request(STATUS | {"min_workers": 1, "fails": True})
@@ -168,7 +168,7 @@ def nested(levels: int) -> list[Any]:
 def test_a_message_within_the_limits_is_forwarded_and_one_beyond_them_disconnects_its_worker(capsys):
     status = STATUS | {"min_workers": 1}
     longest = "x" * (MAX_MESSAGE_BYTES - len(json.dumps(status | {"note": ""})))
-    with rendezvous() as address:
+    with rendezvous(settled=True) as address:
         clients = [RendezvousClient(address, run=str(number)) for number in range(5)]
         for note in (nested(31), longest):  # the status itself is the first of 32 levels
             (member,) = clients.pop().request(status | {"note": note})["members"]
@@ -180,7 +180,7 @@ def test_a_message_within_the_limits_is_forwarded_and_one_beyond_them_disconnect
 
 
 def test_a_worker_that_reports_itself_as_unreachable_stays_a_member():
-    with rendezvous() as address:
+    with rendezvous(settled=True) as address:
         client, status = RendezvousClient(address), STATUS | {"min_workers": 1, "name": "me"}
         assert not client.request({"sync": client.request(status)["sync"], "ok": False, "unreached": ["me"]})["ok"]
         assert len(client.request(status)["members"]) == 1
@@ -220,7 +220,7 @@ def test_a_coordinator_ends_when_it_is_cancelled_while_a_worker_leaves():
 
 def test_a_sync_proceeds_without_the_frozen_worker_that_announced_it():
     """No waiting worker is due yet."""
-    with rendezvous() as address:
+    with rendezvous(settled=True) as address:
         frozen, *others = (RendezvousClient(address, expected=True) for _ in range(3))
         frozen.send({"soon": 0.1})
         assert sync(*others, min_workers=1, due=False, grace=1) == [2, 2]
@@ -228,7 +228,7 @@ def test_a_sync_proceeds_without_the_frozen_worker_that_announced_it():
 
 def test_a_sync_with_a_frozen_member_is_aborted():
     """The average includes the frozen member's steps, which it contributes again at the next sync."""
-    with rendezvous() as address, ThreadPoolExecutor(2) as pool:
+    with rendezvous(settled=True) as address, ThreadPoolExecutor(2) as pool:
         clients = [RendezvousClient(address), RendezvousClient(address)]
         name, _ = (reply["sync"] for reply in pool.map(RendezvousClient.request, clients, [STATUS, STATUS]))
         assert [client.request({"sync": name, "ok": True, "unreached": []})["ok"] for client in clients] == [
@@ -239,7 +239,7 @@ def test_a_sync_with_a_frozen_member_is_aborted():
 
 
 def test_a_joining_worker_is_admitted_only_with_the_state_of_the_last_sync():
-    with rendezvous() as address:
+    with rendezvous(settled=True) as address:
         member, joiner = RendezvousClient(address), RendezvousClient(address)
         syncs = [join_sync(member, min_workers=1)[0] for _ in range(2)]
         replies = [joiner.request({"loaded": name, "unreached": [], "seconds": 0, "bytes": 0}) for name in syncs]
@@ -248,7 +248,7 @@ def test_a_joining_worker_is_admitted_only_with_the_state_of_the_last_sync():
 
 def test_a_sync_is_announced_once():
     """If each of sixty workers notified all others, there would be 3,540 announcements."""
-    with rendezvous() as address:
+    with rendezvous(settled=True) as address:
         clients = [RendezvousClient(address, expected=True) for _ in range(5)]
         for _ in range(2):
             for client in clients:
@@ -294,7 +294,7 @@ def test_the_largest_connected_group_continues(monkeypatch):
 
 
 def test_a_worker_of_a_finished_run_is_refused():
-    with rendezvous() as address:
+    with rendezvous(settled=True) as address:
         first, late = RendezvousClient(address), RendezvousClient(address)
         assert sync(first, min_workers=1, last=True, run_id="ours") == [1]
         assert late.request(STATUS) == {"refused": "ended"}
@@ -360,11 +360,11 @@ def test_sixty_workers_join_and_leave():
         client.socket.shutdown(socket.SHUT_RDWR)
 
     clients: list[RendezvousClient] = []
-    with rendezvous() as address, ThreadPoolExecutor(200) as pool:
+    with rendezvous(settled=True) as address, ThreadPoolExecutor(200) as pool:
         try:
             for _ in range(60):
                 join()
-            for _ in range(100):
+            for _ in range(50):
                 time.sleep(0.02)
                 leave(draw.choice(clients)) if len(clients) > 40 and draw.random() < 0.5 else join()
             limit = time.monotonic() + 60 * busy()

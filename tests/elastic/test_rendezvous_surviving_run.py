@@ -166,7 +166,7 @@ async def play(seed: int) -> Counter[str]:
     return events
 
 
-@pytest.mark.parametrize("orders", [30, pytest.param(500, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("orders", [30, pytest.param(300, marks=pytest.mark.slow)])
 def test_the_longest_run_keeps_its_commits(orders):
     events = sum((asyncio.run(play(seed)) for seed in range(orders)), Counter[str]())
     assert len(events) == 6

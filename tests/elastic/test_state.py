@@ -36,7 +36,7 @@ def train(address, name, has_trained, must_stop, steps):
 def join_a_run(name):
     """Return the results of a worker that trains until another has left, and of that other."""
     has_trained, must_stop = Event(), Event()
-    with uncompiled(), rendezvous() as address, ThreadPoolExecutor() as pool:
+    with uncompiled(), rendezvous(settled=True) as address, ThreadPoolExecutor() as pool:
         first = pool.submit(train, address, name, has_trained, must_stop, 10**4)
         first.add_done_callback(lambda _: has_trained.set())
         try:

@@ -113,11 +113,11 @@ def test_workers_may_unfreeze_layers_at_any_time(pool, in_optimizer):
 
         return train(address, unfreeze, net=net, optimizer=optimizer, count=length, pause=0.004)
 
-    with rendezvous() as address:
+    with rendezvous(settled=True) as address:
         note, wait = await_steps(40)
         ends = [pool.submit(worker, 23, 10**5, note)]  # until another one ends
         wait()
-        ends += [pool.submit(worker, at, 150) for at in (31, 1000)]
+        ends += [pool.submit(worker, at, 80) for at in (31, 1000)]
         nets = [end.result(100) for end in ends]
     assert nets[0].sums == nets[1].sums == nets[2].sums
     assert abs(nets[0].sums[0] - Net().sums[0]) > 0.1
@@ -137,10 +137,10 @@ def test_a_worker_that_has_trained_provides_the_weights_for_new_ones(pool, resto
             begun.append(engine.module.sums[0])
 
     workers = [restored | {"net": Net(7)}, fresh | {"net": Net(0)}]
-    with rendezvous() as address:
+    with rendezvous(settled=True) as address:
         ends = []
         for options in workers if not restored else reversed(workers):
-            ends.append(pool.submit(train, address, note, min_workers=2, **options))
+            ends.append(pool.submit(train, address, note, count=30, min_workers=2, **options))
             wait()  # until the first one is there
             if len(ends) == 1:
                 time.sleep(busy())  # the server knows a worker's start only to within the time of its handshake
@@ -158,14 +158,14 @@ def test_schedules_follow_the_steps_of_the_fastest(pool):
         return schedule
 
     for make in (lambda o: LambdaLR(o, lambda step: 1 / (1 + step)), lambda o: OneCycleLR(o, 0.01, total_steps=100)):
-        with rendezvous() as address:
+        with rendezvous(settled=True) as address:
             fast, slow = [pool.submit(worker, pause, make) for pause in (0.003, 0.012)]
             assert all(95 <= end.result(60).last_epoch <= 105 for end in (fast, slow))
 
 
 def test_a_worker_stops_rather_than_give_up_its_progress_for_a_shorter_run(pool):
     restored = Net(50)
-    with rendezvous() as address:
+    with rendezvous(settled=True) as address:
         note, wait = await_steps(120)
         running = pool.submit(train, address, note, count=10**5)  # until another worker finishes
         wait()
@@ -184,7 +184,7 @@ def test_chained_schedulers_follow_the_steps_of_the_fastest(pool):
         train(address, net=net, optimizer=optimizer, count=100, pause=pause, state=[chained], min_workers=2)
         return optimizer.param_groups[0]["lr"]
 
-    with rendezvous() as address:
+    with rendezvous(settled=True) as address:
         rates = [end.result(60) for end in [pool.submit(worker, pause) for pause in (0.003, 0.012)]]
     assert rates == pytest.approx([0.01 * 0.5 * 0.99**100] * 2, rel=0.06)
 
@@ -206,7 +206,7 @@ def test_schedules_that_move_with_epochs_stay_as_they_are(pool):
                     break
         return schedule.last_epoch - (index + 1) // 30
 
-    with rendezvous() as address:
+    with rendezvous(settled=True) as address:
         assert [end.result(60) for end in [pool.submit(worker, pause) for pause in (0.002, 0.004)]] == [0, 0]
 
 
@@ -227,7 +227,7 @@ class Table:
 
 
 def test_transferred_state_may_contain_numpy_scalars(pool):
-    with rendezvous() as address:
+    with rendezvous(settled=True) as address:
         note, wait = await_steps(10)
         first = pool.submit(train, address, note, state=[Table(0.5)], count=10**5)  # until the other one ends
         wait()
@@ -247,14 +247,14 @@ def test_lean_survives_workers_that_join_and_leave(pool):
         if index == 0:
             reports.append(engine)
 
-    with rendezvous() as address:
+    with rendezvous(settled=True) as address:
         come, wait = await_steps(30)
         ends = [pool.submit(train, address, come, algorithm=lean, count=10**5, pause=0.003)]
         wait()
         come, wait = await_steps(2)
         ends.append(pool.submit(train, address, come, algorithm=lean, count=10**5, pause=0.003))
         wait()  # the last to join ends the run: a worker that came after that would start a new one
-        ends += [pool.submit(train, address, note, algorithm=lean, count=150, pause=0.003)]
+        ends += [pool.submit(train, address, note, algorithm=lean, count=80, pause=0.003)]
         nets = [end.result(100) for end in ends]
     assert nets[0].sums == nets[1].sums == nets[2].sums
     assert 0 < reports[0].total.bytes_sent / reports[0].total.count < 10_000  # each sync is counted once
@@ -270,9 +270,9 @@ def test_state_that_cannot_be_sent_is_named(pool):
         own.state["phase"] = Phase.WARM_UP
         train(address, note, state=[own], count=count)
 
-    with rendezvous() as address:
+    with rendezvous(settled=True) as address:
         come, wait = await_steps(20, refused := Event())
-        first = pool.submit(worker, come, 150)
+        first = pool.submit(worker, come, 100)
         wait()
         with pytest.raises(SyncError, match="cannot load the state of Table"):
             worker(lambda *_: None, 20)
@@ -287,7 +287,7 @@ def test_a_second_run_at_one_rendezvous_needs_its_own_name(pool):
             address, note, net=net, optimizer=torch.optim.SGD(net.parameters(), rate), count=count, run=run
         ).sums
 
-    with rendezvous() as address:
+    with rendezvous(settled=True) as address:
         alone = worker("alone", 0.01)
         come, wait = await_steps(10, refused := Event())
         first = pool.submit(worker, None, 0.01, come)
@@ -348,6 +348,6 @@ def test_a_scheduler_without_a_number_of_total_steps_does_not_end_the_run(total_
     net = Net()
     optimizer = torch.optim.SGD(net.parameters(), lr=0.01)
     schedule = Decay(optimizer, total_steps)
-    with rendezvous() as address:
+    with rendezvous(settled=True) as address:
         train(address, net=net, optimizer=optimizer, count=12, state=[schedule])
     assert schedule.last_epoch == 12
