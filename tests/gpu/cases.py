@@ -21,6 +21,11 @@ CASES |= {
     "offloaded, overlap": (BMUF(sync_every=4, overlap=2), {"offload_slow_state": "cpu"}),
 }
 
+BROAD = [
+    name for name in CASES if name not in ("local_sgd", "bmuf", "diloco", "sgp", "overlap", "fragments", "offloaded")
+]
+"""The cases without those that another one has with a further option, for tests that vary something else."""
+
 
 def noise_of_the_cpu():
     """Let QSGD round with the CPU's random numbers on all devices in this context."""

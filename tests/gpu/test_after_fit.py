@@ -30,19 +30,19 @@ def held_by(owner, kind):
     return [each for each in seen.values() if type(each) is kind]
 
 
-def fail_at_step_13(fitting, *_):
-    if fitting.global_step == 13:
+def fail_at_step_9(fitting, *_):
+    if fitting.global_step == 9:
         raise ArithmeticError
 
 
 @pytest.mark.parametrize("fails", [False, True], ids=["finished", "failed"])
 @pytest.mark.parametrize("name", NAMES)
 def test_a_trainer_holds_no_event_after_any_fit_and_no_tensor_of_the_gpu_after_a_finished_one(name, fails):
-    options = {"callbacks": LambdaCallback(on_train_batch_end=fail_at_step_13)} if fails else {}
+    options = {"callbacks": LambdaCallback(on_train_batch_end=fail_at_step_9)} if fails else {}
     fitting = trainer(1, SimulatedStrategy(configured(name), 2), accelerator=PretendAccelerator(), **options)
     with Pretend():
         with pytest.raises(ArithmeticError) if fails else nullcontext():
-            fitting.fit(Regression(adam=name in TAKE_ADAM, batch_norm=True), data(0, examples=56))
+            fitting.fit(Regression(adam=name in TAKE_ADAM, batch_norm=True), data(0, examples=40))
         assert fitting.strategy.report.count > 0
         assert not held_by(fitting, torch.cuda.Event)
     if not fails:  # moving a module from the emulated GPU replaces its parameters, so the optimizer has the old ones

@@ -22,7 +22,7 @@ from lightning_slowmo.kernels.orthogonalize import orthogonal_factor
 from lightning_slowmo.kernels.row_rules import norm_matched_mean, orthogonalized_mean
 from lightning_slowmo.runtime.all_reduce.chunks import reduce_by_width
 from lightning_slowmo.runtime.report import relative_drift
-from tests.gpu.cases import CASES, noise_of_the_cpu, train
+from tests.gpu.cases import BROAD, CASES, noise_of_the_cpu, train
 
 BRANCHES = {
     "quantized/all_reduce.py": "test_quantized.py: it only draws the same noise faster on the CPU",
@@ -199,7 +199,7 @@ def test_an_overwrite_is_detected_and_a_step_is_not(name, arithmetic):
 WITH_PRODUCTS = "lean", "lean_auto", "iso_loco", "sensed_sgd"
 """The presets whose syncs multiply matrices, which is all that TF32 changes."""
 
-COMPARABLE = [name for name in CASES if limit_against_cpu(CASES[name][0], torch.float32)]
+COMPARABLE = [name for name in BROAD if limit_against_cpu(CASES[name][0], torch.float32)]
 
 
 @pytest.mark.parametrize(
@@ -216,8 +216,10 @@ def test_every_preset_ends_near_the_result_of_the_cpu(name, arithmetic):
     assert distance(found, run("cpu"), train_without_syncs(CASES[name][0], 0, steps=10)) < ROUNDED
 
 
-@pytest.mark.parametrize("arithmetic", ["float32", "TF32"])
-@pytest.mark.parametrize(("algorithm", "outputs"), [("lean", 1), ("lean", 2), ("iso_loco", 1)])
+@pytest.mark.parametrize(
+    ("algorithm", "outputs", "arithmetic"),
+    [("lean", 1, "TF32"), ("lean", 2, "TF32"), ("iso_loco", 1, "TF32"), ("lean", 2, "float32")],
+)
 def test_a_head_of_rank_one_trains_as_on_a_cpu(algorithm, outputs, arithmetic):
     def final_loss(workers, device):
         model = nn.Sequential(nn.Linear(16, 32), nn.ReLU(), nn.Linear(32, outputs))

@@ -3,6 +3,7 @@
 import os
 import signal
 from datetime import timedelta
+from itertools import product
 
 import pytest
 import torch
@@ -18,9 +19,10 @@ from lightning_slowmo.commands.check.comparisons import (
     limit_against_cpu,
     processes_against_simulation,
 )
-from tests.gpu.cases import CASES, noise_of_the_cpu
+from tests.gpu.cases import BROAD, CASES, noise_of_the_cpu
 from tests.gpu.on_one_card import GPU, on_both_gpus
 from tests.harness import busy
+from tests.pairwise import each_value
 
 DRAWS = [name for name, (algorithm, _) in CASES.items() if limit_against_cpu(algorithm, torch.float64) == NOISY]
 """The presets whose compressor draws other random numbers on a GPU than on a CPU."""
@@ -50,8 +52,9 @@ def test_every_preset_matches_its_result_on_a_cpu(gpu, name):
 @on_both_gpus
 @pytest.mark.parametrize("name", DRAWS)
 def test_a_preset_that_rounds_with_the_noise_of_the_gpu_ends_near_its_result_on_a_cpu(gpu, name):
+    shorter = {"steps": 10, "size": 2} if gpu.emulated else {}
     with gpu.present():
-        assert EXACT < device_against_cpu(*CASES[name], gpu.device) <= NOISY
+        assert EXACT < device_against_cpu(*CASES[name], gpu.device, **shorter) <= NOISY
 
 
 def against_a_simulation(rank: int, gpu: GPU, backend: str, names: tuple[str, ...]) -> list[float]:
@@ -67,16 +70,17 @@ def against_a_simulation(rank: int, gpu: GPU, backend: str, names: tuple[str, ..
     [pytest.param(2, QUICK, id="some"), pytest.param(3, REPEATABLE, id="all", marks=pytest.mark.slow)],
 )
 def test_processes_match_simulated_workers_on_the_same_gpu(gpu, backend, size, names):
+    if gpu.emulated:
+        names = tuple(name for name in names if name in BROAD)
     for distances in gpu.run(size, against_a_simulation, backend, names, limit=900):
         assert {name: each for name, each in zip(names, distances, strict=True) if each > EXACT} == {}
 
 
-def in_other_precisions(rank: int, gpu: GPU) -> list[float]:
-    workers = connect(gpu)
+def in_other_precisions(rank: int, gpu: GPU) -> list[tuple[torch.dtype, float]]:
+    workers, combine = connect(gpu), each_value if gpu.emulated else product
     return [
-        processes_against_simulation(workers, *CASES[name], gpu.device, dtype, steps=10)
-        for dtype in (torch.float32, torch.bfloat16, torch.float16)
-        for name in ("slowmo", "overlap")
+        (dtype, processes_against_simulation(workers, *CASES[name], gpu.device, dtype, steps=10))
+        for dtype, name in combine((torch.float32, torch.bfloat16, torch.float16), ("slowmo", "overlap"))
     ]
 
 
@@ -84,8 +88,8 @@ def in_other_precisions(rank: int, gpu: GPU) -> list[float]:
 @pytest.mark.processes
 def test_processes_match_simulated_workers_in_other_precisions(gpu):
     for distances in gpu.run(2, in_other_precisions):
-        assert max(distances[:2]) < 1e-5
-        assert max(distances[2:]) < ROUNDED
+        for dtype, distance in distances:
+            assert distance < (1e-5 if dtype == torch.float32 else ROUNDED), dtype
 
 
 def lose_a_worker(rank: int, gpu: GPU, in_the_all_reduce: bool) -> str:

@@ -20,7 +20,7 @@ from tests.gpu.nccl import PretendNCCL
 from tests.harness import run
 from tests.on_workers import timeout
 
-CASES = cases.CASES | {
+CASES = {name: cases.CASES[name] for name in (*cases.BROAD, "overlap")} | {
     "compressed, overlap": (DiLoCo(sync_every=4, compressor=Uniform(4), overlap=3), {}),
     "lean, two in flight": (Lean(4, overlap=4), {}),
     "lean, no overlap": (Lean(4, overlap=0), {}),

@@ -26,7 +26,7 @@ from lightning_slowmo import (
 from lightning_slowmo.commands.check.shortened import inner_optimizer
 from lightning_slowmo.compression import seeded_generator
 from tests.compression.cases import COMPRESSORS, vector
-from tests.gpu.cases import CASES, noise_of_the_cpu, train
+from tests.gpu.cases import BROAD, CASES, noise_of_the_cpu, train
 from tests.strategies import simulated_fits as simulated
 from tests.strategies.models import Regression, data, distance, numbers, trainer
 
@@ -103,7 +103,7 @@ def test_the_emulated_gpu_counts_how_often_the_host_waits():
 # Equal to the CPU -----------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("name", CASES)
+@pytest.mark.parametrize("name", BROAD)
 def test_every_preset_trains_a_model_of_mixed_dtypes(name):
     def run(workers):
         algorithm, options = CASES[name]

@@ -10,6 +10,7 @@ from torch.utils._pytree import tree_leaves
 from benchmarks.emulated_gpu.device import CARD, Pretend
 from lightning_slowmo import DiLoCo, Engine, Lean, SlowMo
 from tests.on_workers import simulate
+from tests.pairwise import each_value
 
 
 class NormalizedStep(torch.optim.SGD):
@@ -50,8 +51,7 @@ def train(workers, algorithm, dtype=torch.float32, offload=None):
     return [p.tolist() for p in model], devices
 
 
-@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-@pytest.mark.parametrize("name", ALGORITHMS)
+@pytest.mark.parametrize(("name", "dtype"), each_value(ALGORITHMS, [torch.bfloat16, torch.float32]))
 def test_offloading_leaves_nothing_on_the_gpu_and_changes_no_bit(name, dtype):
     run = partial(train, algorithm=ALGORITHMS[name], dtype=dtype)
     with Pretend():

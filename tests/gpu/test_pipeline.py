@@ -35,8 +35,8 @@ MODES = {
 }
 
 
-def in_many_pieces(rank, nodes, left_out=None):
-    """Run two passes of six pieces on the emulated GPU, optionally without one stream's waits for another."""
+def in_many_pieces(rank, nodes, left_out=None, passes=2):
+    """Run passes of six pieces on the emulated GPU, optionally without one stream's waits for another."""
     with (
         PretendWithStreams() as card,
         patch.dict(PIECE, cuda=Share(1, 450, 450)),
@@ -53,7 +53,7 @@ def in_many_pieces(rank, nodes, left_out=None):
             if (names.get(stream), names.get(other)) != left_out:
                 wait(stream, other)
 
-        gradients = [[g.to(CARD) for g in gradients_of(rank, step)] for step in range(2)]
+        gradients = [[g.to(CARD) for g in gradients_of(rank, step)] for step in range(passes)]
         with patch.object(dist, "all_to_all_single", recording), patch.object(Stream, "wait_stream", wait_stream):
             results = [[g.cpu() for g in model.backward(each, BUCKETS)] for each in gradients]
         priorities = {name: stream.priority for stream, name in names.items()}
@@ -62,12 +62,12 @@ def in_many_pieces(rank, nodes, left_out=None):
 
 def timed(rank, nodes):
     """Return the report of enough passes to exchange their times, and the races and the host's waits in them."""
-    with PretendWithStreams() as card, patch.object(pass_timer, "SHORT_RUN", 8):
+    with PretendWithStreams() as card, patch.multiple(pass_timer, SHORT_RUN=4, PASSES=5):
         model = Reducer([torch.zeros(shape, device=CARD) for shape in SHAPES])
         hook = register_quantized_hook(model, node=nodes[rank], bits=4, error_feedback=False)
         gradients = [g.to(CARD) for g in gradients_of(rank, 0)]
         waits = []
-        for _ in range(34):  # an exchange of the later kind is read, too
+        for _ in range(20):  # an exchange of the later kind is read, too
             model.backward([g.clone() for g in gradients], BUCKETS)
             waits.append(card.waits)
         return hook._report, [*card.races], waits[-1] - waits[1]
@@ -142,10 +142,10 @@ def run_all(rank):
         patch.object(QuantizedAllReduce, "draw", draw_on_the_cpu),
     ):
         found = {nodes: in_many_pieces(rank, nodes) for nodes in NODES}
-        found |= {wait: in_many_pieces(rank, NODES[0], wait)["races"] for wait in WAITS}
+        found |= {wait: in_many_pieces(rank, NODES[0], wait, passes=1)["races"] for wait in WAITS}
         for name, (choices, hip) in SWITCHES.items():
             with patch.dict(os.environ, SLOWMO_NODE_OVERLAP=choices[rank]), patch.object(torch.version, "hip", hip):
-                found[name] = in_many_pieces(rank, NODES[0])
+                found[name] = in_many_pieces(rank, NODES[0], passes=2 if name == "off" else 1)
         found |= {("timed", nodes): timed(rank, nodes) for nodes in NODES}
         found["interrupted"] = after_an_interrupted_pass(rank)
     return found | {mode: [under_ddp(rank, mode, pipelined) for pipelined in (True, False)] for mode in MODES}

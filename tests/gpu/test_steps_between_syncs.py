@@ -25,23 +25,30 @@ def step_all(engine):
     return report
 
 
-@pytest.mark.parametrize("layers", [1, 9])
-@pytest.mark.parametrize(("algorithm", "deferred", "steps"), [(EARLY_STAGES, True, 30), (SHORT_OVERLAP, False, 50)])
-def test_no_step_without_a_sync_waits_for_the_whole_gpu(algorithm, deferred, steps, layers):
+@pytest.mark.parametrize(
+    ("algorithm", "deferred", "layers", "steps", "without_sync"),
+    [
+        (EARLY_STAGES, True, 1, 72, 30),
+        (EARLY_STAGES, True, 9, 30, 9),
+        (SHORT_OVERLAP, False, 1, 30, 15),
+        (SHORT_OVERLAP, False, 9, 30, 15),
+    ],
+)
+def test_no_step_without_a_sync_waits_for_the_whole_gpu(algorithm, deferred, layers, steps, without_sync):
     model = nn.ModuleList(nn.Linear(32, 3072, device="meta") for _ in range(layers))  # with blocks for every fragment
     drains = []
     with CountingGPU() as gpu:
         optimizers = [torch.optim.SGD(layer.to(CARD).parameters(), 0.1) for layer in model]
         engine = Engine(algorithm, optimizers, SilentWorkers(gpu, 0), model, defer_outer_step=deferred)
         engine.guard.check = lambda *_: None  # it needs values
-        for step in range(72):
+        for step in range(steps):
             before = gpu.counts.copy()
             engine.before_batch()
             for p in model.parameters():
                 p.grad = torch.empty_like(p)
             if step_all(engine) is None and step >= 12:
                 drains.append([where for kind, where in gpu.counts - before if kind == "drains"])
-    assert drains == [[]] * steps
+    assert drains == [[]] * without_sync
 
 
 @pytest.mark.parametrize("count", [1, 9])

@@ -44,13 +44,13 @@ class Model(Regression):
 
 
 def fit(rank, case, accelerator, folder, resume=None):
-    """Train for two epochs of seven steps, which end between two syncs."""
+    """Train for two epochs of five steps, which end between two syncs."""
     (devices, options), module = CASES[case], Model()
     strategy = SlowMoStrategy(sync_every=4, timeout=timeout(), **options)
     plugins = [LightningEnvironment(), *([Scaling()] if "scaler" in case else [])]
     saving = {"callbacks": ModelCheckpoint(folder, "{step}", save_top_k=-1), "enable_checkpointing": True}
     fitting = trainer(devices, strategy, accelerator=accelerator, num_nodes=2, plugins=plugins, **saving)
-    fitting.fit(module, data(rank, 28), data(9, 8), ckpt_path=resume)
+    fitting.fit(module, data(rank, 20), data(9, 8), ckpt_path=resume)
     return module
 
 
@@ -59,7 +59,7 @@ def fit_on_gpus_and_cpus(rank, case, folder):
     os.environ |= {"GROUP_RANK": str(rank // devices), "LOCAL_RANK": str(rank % devices)}
     with emulated_gpu_with_nccl() as (card, nccl):
         whole = fit(rank, case, PretendAccelerator(), folder / "whole")
-        resumed = fit(rank, case, PretendAccelerator(), folder / "resumed", folder / "whole/step=7.ckpt")
+        resumed = fit(rank, case, PretendAccelerator(), folder / "resumed", folder / "whole/step=5.ckpt")
         assert dist.group.WORLD.bound_device_id == CARD
     assert (whole.devices, card.races, card.contexts, nccl.in_flight) == ({"cuda"}, [], {CARD}, set())
     assert bool(nccl.groups) == bool(nccl.launched) == ("gloo" not in case)

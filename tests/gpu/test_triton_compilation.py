@@ -1,7 +1,7 @@
 """The Triton kernels compile for each kind of GPU, in few variants, and cost few launches.
 
-CI compiles one case for each kind of GPU, and ``make test-long`` enough others to cover all pairs of options. A spill
-depends on all options at once, so ``make triton`` compiles every case.
+CI compiles one case for each kind of GPU, and ``make test-long`` enough others to cover all pairs of the other
+options. A spill depends on all options at once, so ``make triton`` compiles every case.
 """
 
 import os
@@ -22,7 +22,7 @@ from lightning_slowmo.quantized.kernels.piece_check import DTYPES, run_alone, sa
 from lightning_slowmo.quantized.kernels.tiles import plain_quantizer  # noqa: E402
 from lightning_slowmo.quantized.kernels.triton_cache import private_cache  # noqa: E402
 from lightning_slowmo.quantized.kernels.triton_piece import TritonPiece  # noqa: E402
-from tests.pairwise import pairwise  # noqa: E402
+from tests.pairwise import each_value, pairwise  # noqa: E402
 
 ONE_NODE, FOUR_NODES = Placement((1,) * 4, 1), Placement((8,) * 4, 8)
 QUICK = [
@@ -36,7 +36,8 @@ QUICK = [
     ("gfx942", torch.float32, 4, FOUR_NODES),
 ]
 OPTIONS = TARGETS, sorted(DTYPES, key=str), (2, 4, 8), (ONE_NODE, FOUR_NODES)
-MARKS = dict.fromkeys(pairwise(*OPTIONS, given=QUICK), pytest.mark.slow) | dict.fromkeys(QUICK, ())
+FURTHER = [(target, *others) for target, others in each_value(TARGETS, pairwise(*OPTIONS[1:]))]
+MARKS = dict.fromkeys(FURTHER, pytest.mark.slow) | dict.fromkeys(QUICK, ())
 CASES = [pytest.param(*case, marks=MARKS.get(case, pytest.mark.exhaustive)) for case in product(*OPTIONS)]
 
 

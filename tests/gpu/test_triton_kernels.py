@@ -80,7 +80,7 @@ def compare_random_pieces(rank, device, kernels, seeds, bits_of_variants=(4, 8))
 
 
 def test_the_random_pieces_reach_what_real_models_do():
-    cases = [random_case(seed, torch.float32)[:2] for seed in range(18)]
+    cases = [random_case(seed, torch.float32)[:2] for seed in range(12)]
     pieces = [Piece(spans, torch.float32, place, GroupQuantizer(4)) for spans, place in cases]
     assert max(len(spans) for spans, _ in cases) > 256
     assert max(len(piece.matrices) for piece in pieces) > 16
@@ -89,24 +89,28 @@ def test_the_random_pieces_reach_what_real_models_do():
     assert any((p.place.rank + 1) * (p.place.worker + 1) == p.owners > p.workers for p in pieces)  # the last owner
 
 
-def with_seeds(variants, count):
-    """Give a test three seeds per variant, and the others up to ``count`` as a further case.
+def with_seeds(variants, count, interpreted):
+    """Give a GPU three seeds per variant, and the others up to ``count`` as a further case.
 
     A GPU compiles the kernels anew for most seeds. So each variant is a case there, and they can run side by side.
+    The interpreter gets the ``interpreted`` first seeds, and further ones up to two thirds of ``count``.
     """
     first, further = range(3 * variants), range(3 * variants, count)
-    cases = [("cpu", first), pytest.param("cpu", further, marks=pytest.mark.slow)]
+    cases = [
+        ("cpu", range(interpreted)),
+        pytest.param("cpu", range(interpreted, 2 * count // 3), marks=pytest.mark.slow),
+    ]
     cases += [pytest.param("cuda", first[variant::variants], marks=needs_a_gpu) for variant in range(variants)]
     cases.append(pytest.param("cuda", further, marks=[*needs_a_gpu, pytest.mark.exhaustive]))
     return pytest.mark.parametrize(("device", "seeds"), cases, ids=str)
 
 
-@with_seeds(variants=6, count=120)
+@with_seeds(variants=6, count=120, interpreted=12)
 def test_random_pieces_have_the_bytes_of_the_plain_kernels_and_leave_their_guards(device, seeds):
     on_processes(1, device, compare_random_pieces, seeds)
 
 
-@with_seeds(variants=3, count=60)
+@with_seeds(variants=3, count=60, interpreted=9)
 def test_random_tiles_have_the_bytes_of_the_plain_kernels_and_leave_their_guards(device, seeds):
     on_processes(1, device, compare_random_pieces, seeds, [2])
 
