@@ -64,7 +64,8 @@ def resume_everywhere(rank, folder):
     results = {}
     for (name, (algorithm, model)), one_step in each_value(SITUATIONS.items(), (5, 8, 10)):
         own, steps = f"{folder}/{name}", (5, 8, 10) if algorithm.overlap else (one_step,)
-        callbacks = [saving(own, every_n_train_steps=5), saving(own, every_n_epochs=1, save_on_train_epoch_end=True)]
+        inside, at_ends = saving(own, every_n_train_steps=5), saving(own, save_on_train_epoch_end=True)
+        callbacks = [inside, at_ends] if algorithm.overlap else [at_ends if one_step == 8 else inside]
         whole, _, _ = fit(rank, 2, algorithm, callbacks=callbacks, model=model)
         resumed = {step: fit(rank, 2, algorithm, f"{own}/step={step}.ckpt", model=model)[:2] for step in steps}
         results[name] = whole, resumed

@@ -57,7 +57,7 @@ def fit(rank, name, folder, epochs, resume=None, **options):
     saving = ModelCheckpoint(monitor="val_loss", save_last=True, filename="{epoch}-{val_loss}")  # it differs by rank
     saving.dirpath = f"{DISK}/{folder}"
     fitting = trainer(len(HOSTS), name, max_epochs=epochs, callbacks=saving, enable_checkpointing=True)
-    fitting.fit(Regression(adam=True), data(rank), data(rank + 9), ckpt_path=resume, **options)
+    fitting.fit(Regression(adam=True), data(rank, 16), data(rank + 9, 4), ckpt_path=resume, **options)
     return fitting
 
 
@@ -70,7 +70,7 @@ def fit_fabric(rank, name, epochs, save=None, resume=None):
     if resume:
         fabric.load(resume, state)
     while state["epoch"] < epochs:
-        for inputs, targets in data(rank):
+        for inputs, targets in data(rank, 16):
             optimizer.zero_grad()
             fabric.backward((model(inputs) - targets).square().mean())
             optimizer.step()
@@ -96,7 +96,7 @@ def resume_on_hosts(rank, top, name):
         return numbers(fit(rank, name, *arguments, **options).lightning_module)
 
     def evaluate(fitting):
-        fitting.test(dataloaders=data(9), ckpt_path="best", verbose=False)
+        fitting.test(dataloaders=data(9, 4), ckpt_path="best", verbose=False)
         return numbers(fitting.lightning_module)
 
     whole = fit(rank, name, "whole", 2)
@@ -210,7 +210,7 @@ def resume_shards(rank, top, kind):
 
     def weights(as_folder, epochs, save=None, resume=None):
         fitting = trainer(2, kind(workers=2, save_distributed_checkpoint=as_folder), max_epochs=epochs)
-        fitting.fit(module := Sharded(adam=True), data(rank), ckpt_path=resume)
+        fitting.fit(module := Sharded(adam=True), data(rank, 16), ckpt_path=resume)
         if save:
             fitting.save_checkpoint(save)
         return [p.to_local().tolist() for p in module.parameters()]

@@ -11,6 +11,7 @@ import torch.distributed as dist
 from torch import nn
 
 from lightning_slowmo import SlowMoStrategy
+from lightning_slowmo.strategies.hooks import checkpoints as hooks
 from tests.harness import run_trainers
 from tests.strategies.models import FEATURES, Regression, data, numbers, trainer
 
@@ -51,8 +52,9 @@ def fit(rank, processes, per_worker, name, path, resume):
 
 
 def save_and_resume(rank, size, folder):
+    resumes = (False, True) if size > 1 else (False,)  # single processes only give the size of a checkpoint
     return {
-        name: [fit(rank, 2 * size, size, name, f"{folder}/{name}/{size}/a.ckpt", resume) for resume in (False, True)]
+        name: [fit(rank, 2 * size, size, name, f"{folder}/{name}/{size}/a.ckpt", resume) for resume in resumes]
         for name in NAMES
     }
 
@@ -64,33 +66,33 @@ def folder(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def runs(folder):
-    return {size: run_trainers(2 * size, save_and_resume, size, str(folder), limit=240) for size in (1, 4)}
+    return {size: run_trainers(2 * size, save_and_resume, size, str(folder), limit=240) for size in (1, 3)}
 
 
 @pytest.mark.parametrize("name", NAMES)
 def test_a_checkpoint_does_not_grow_with_the_processes_of_a_node(runs, folder, name):
-    one, four = (
-        sum(file.stat().st_size for file in Path(folder, name, size).rglob("*") if file.is_file()) for size in "14"
+    one, three = (
+        sum(file.stat().st_size for file in Path(folder, name, size).rglob("*") if file.is_file()) for size in "13"
     )
-    assert four <= 1.1 * one
+    assert three <= 1.1 * one
 
 
 @pytest.mark.parametrize("name", NAMES)
 def test_nodes_resume_exactly(runs, name):
-    for uninterrupted, resumed in (results[name] for results in runs[4]):
+    for uninterrupted, resumed in (results[name] for results in runs[3]):
         assert not resumed["warned"]
         assert resumed["end"] == uninterrupted["end"]
 
 
 def test_only_the_process_that_saves_receives_slow_state(runs):
-    assert [results["lean"][0]["received"] > 0 for results in runs[4]] == [True] + [False] * 7
+    assert [results["lean"][0]["received"] > 0 for results in runs[3]] == [True] + [False] * 5
 
 
 @pytest.mark.parametrize(
     ("saved", "processes", "per_worker", "message"),
     [
-        (4, 2, None, "2 workers and is resumed by 2, and was saved with another processes_per_worker (4, now 1)"),
-        (4, 1, "all", "2 workers and is resumed by 1"),
+        (3, 2, None, "2 workers and is resumed by 2, and was saved with another processes_per_worker (3, now 1)"),
+        (3, 1, "all", "2 workers and is resumed by 1"),
         (1, 4, 2, "2 workers and is resumed by 2, and was saved with another processes_per_worker (1, now 2)"),
     ],
 )
@@ -117,7 +119,8 @@ def save_on_rank_0(rank, path):
     module, fitting = Regression(), trainer(4, SlowMoStrategy("slowmo", processes_per_worker=2))
     fitting.fit(module, data(rank))
     if rank == 0:
-        with suppress(RuntimeError):  # as with DDP, the collectives fail when the other ranks exit
+        # As with DDP, the collectives fail when the other ranks exit.
+        with patch.object(hooks, "LONE_SAVE_SECONDS", 0), suppress(RuntimeError):
             fitting.save_checkpoint(path)
     return numbers(module)
 

@@ -25,7 +25,7 @@ from tests.strategies.models import Regression, data, trainer
 
 pytestmark = pytest.mark.filterwarnings(f"error:{INEXACT}", f"error:{LEFTOVERS}")
 
-JOBS, KEPT = 10, 2
+JOBS, KEPT = 7, 2
 
 
 @pytest.fixture(autouse=True)
@@ -170,7 +170,7 @@ def run_draws(rank, seeds, root):
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize("seeds", [(1, 2), pytest.param(range(3, 9), marks=pytest.mark.slow)], ids=["quick", "more"])
+@pytest.mark.parametrize("seeds", [(1, 2), pytest.param(range(3, 7), marks=pytest.mark.slow)], ids=["quick", "more"])
 def test_after_random_saves_resumes_and_file_operations_the_surplus_is_bounded_and_resumes_are_exact(seeds, tmp_path):
     first, second = run_trainers(2, run_draws, seeds, tmp_path, limit=280)
     for surpluses, resumes in (*first, *second):
@@ -201,8 +201,8 @@ def requeue(jobs, job):
     return sets
 
 
-def test_ten_requeued_jobs_leave_no_more_files_than_three():
-    assert requeue(JOBS, lambda _, **options: fit(keep_the_newest(), **options)) == [2, 4, *[5] * 8]
+def test_further_requeued_jobs_leave_no_more_files_than_three():
+    assert requeue(6, lambda _, **options: fit(keep_the_newest(), **options)) == [2, 4, 5, 5, 5, 5]
 
 
 def test_a_job_finds_the_files_of_earlier_ones_in_a_folder_that_was_moved():

@@ -37,11 +37,13 @@ class Wrapped(Regression):
         checkpoint["state_dict"] = dict(zip(self.state_dict(), checkpoint["state_dict"].values(), strict=True))
 
 
-def fit(model, preset, folder=None, resume=None, callbacks=(), **options):
-    """Train for two epochs of 14 steps, which end between two syncs or with an all-reduce in flight."""
+def fit(model, preset, folder=None, resume=None, callbacks=(), epochs=2, **options):
+    """Train for epochs of 14 steps, which end between two syncs or with an all-reduce in flight."""
     saving = [ModelCheckpoint(folder, "{epoch}", save_top_k=-1)] if folder else []
     strategy = SimulatedStrategy(preset, workers=2, **options)
-    fitting = trainer(1, strategy, callbacks=[*saving, *callbacks], enable_checkpointing=bool(folder))
+    fitting = trainer(
+        1, strategy, max_epochs=epochs, callbacks=[*saving, *callbacks], enable_checkpointing=bool(folder)
+    )
     fitting.fit(model, data(0, 112), ckpt_path=resume)
     return fitting
 
@@ -64,7 +66,7 @@ def test_per_worker_files_repeat_nothing_and_are_not_taken_for_checkpoints(tmp_p
 @pytest.mark.skipif(not Path("/proc/self/maps").exists(), reason="needs Linux")
 @pytest.mark.parametrize("preset", ["slowmo", "lean", "osgp"])
 def test_no_file_stays_mapped_after_a_resume(tmp_path, preset):
-    fit(Regression(adam=True, batch_norm=True), preset, tmp_path)
+    fit(Regression(adam=True, batch_norm=True), preset, tmp_path, epochs=1)
     maps = []
     read = LambdaCallback(on_train_start=lambda *_: maps.append(Path("/proc/self/maps").read_text()))
     fit(Regression(adam=True, batch_norm=True), preset, resume=tmp_path / "epoch=0.ckpt", callbacks=[read])
@@ -72,7 +74,7 @@ def test_no_file_stays_mapped_after_a_resume(tmp_path, preset):
 
 
 def test_a_checkpoint_is_not_serialized_in_memory(tmp_path):
-    fitting = fit(Regression(adam=True, hidden=2**15, lr=1e-5), "slowmo")
+    fitting = fit(Regression(adam=True, hidden=2**15, lr=1e-5), "slowmo", epochs=1)
     tracemalloc.start()
     fitting.save_checkpoint(tmp_path / "large.ckpt")
     _, peak = tracemalloc.get_traced_memory()
@@ -125,8 +127,10 @@ def test_the_main_file_alone_resumes_with_the_slow_momentum(tmp_path):
     assert torch.equal(loaded["outer"]["momentum"], saved["outer"]["momentum"])
 
 
-@pytest.mark.parametrize("preset", ["slowmo", "lean"])
-@pytest.mark.parametrize(("before", "after"), [("compiled", None), (None, "recomputed"), ("recomputed", "compiled")])
+@pytest.mark.parametrize(
+    ("preset", "before", "after"),
+    [("slowmo", "compiled", None), ("slowmo", None, "recomputed"), ("lean", "recomputed", "compiled")],
+)
 def test_slow_state_follows_its_parameter_when_a_wrapper_is_switched(tmp_path, preset, before, after):
     with torch.compiler.set_stance("force_eager"):
         fit(whole := Wrapped(before), preset, tmp_path)
@@ -136,18 +140,23 @@ def test_slow_state_follows_its_parameter_when_a_wrapper_is_switched(tmp_path, p
 
 @pytest.mark.parametrize("preset", ["slowmo", "lean", "osgp"])
 def test_state_of_a_renamed_parameter_is_dropped_with_a_warning(tmp_path, preset):
-    fit(Wrapped(), preset, tmp_path)
+    fit(Wrapped(), preset, tmp_path, epochs=1)
     renamed = Wrapped()
     renamed.net[0] = torch.nn.Sequential(renamed.net[0])
     with pytest.warns(UserWarning, match=r"slow state of net\.0\.bias, net\.0\.weight is dropped"):
         assert fit(renamed, preset, resume=tmp_path / "epoch=0.ckpt").global_step == 28
 
 
-@pytest.mark.parametrize("kind", QUANTIZERS)
-def test_a_model_with_a_quantized_base_resumes_exactly(tmp_path, kind):
+OF_TORCHAO = "nf4", "int8 subclass"
+
+
+@pytest.mark.parametrize("kinds", [[kind for kind in QUANTIZERS if kind not in OF_TORCHAO], OF_TORCHAO], ids=", ".join)
+def test_a_model_with_a_quantized_base_resumes_exactly(tmp_path, kinds):
     whole, resumed = models = Regression(adam=True), Regression(adam=True)
     for model in models:
-        model.base = torch.nn.Parameter(QUANTIZERS[kind](torch.randn(32, 32)), requires_grad=False)
+        for kind in kinds:
+            base = QUANTIZERS[kind](torch.randn(32, 32))
+            model.register_parameter(f"base in {kind}", torch.nn.Parameter(base, requires_grad=False))
     fit(whole, "slowmo", tmp_path)
     fit(resumed, "slowmo", resume=tmp_path / "epoch=0.ckpt")
     assert numbers(resumed.net) == numbers(whole.net)

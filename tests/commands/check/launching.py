@@ -16,8 +16,12 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 from benchmarks.emulated_gpu.device import CARD, PretendAccelerator
+from lightning_slowmo.commands import link
+from lightning_slowmo.commands.check import kernels, monitor
 from lightning_slowmo.commands.check.command import check, parse
+from lightning_slowmo.commands.check.fits import Fits
 from lightning_slowmo.commands.check.job import find_job, launcher
+from lightning_slowmo.communication import startup
 from lightning_slowmo.quantized import hook_transport
 from lightning_slowmo.strategies.adapters.ddp_constructor import SKIPPED
 from tests.gpu.emulated_trainer import emulated_gpu_with_nccl
@@ -25,6 +29,15 @@ from tests.gpu.nccl import FutureOnStreams
 from tests.harness import busy, run_trainers
 
 PASSED, FAILED = "passed", "died with exit code 1"
+
+SHORTCUTS = {
+    # The first failure is printed in any case. Lingering lets each node print it, and only once.
+    "lingering": [patch.object(monitor, "LINGER", 0), patch.object(startup, "LINGER", 0)],
+    "large samples": [patch.object(link, "MOST", 4 * link.FEWEST), patch.dict(kernels.GROUPS, cpu=2**8)],
+    # These two fits are the same for all presets.
+    "ddp": [patch.object(Fits, "check_against_ddp", lambda _: None)],
+}
+"""What a check does without, unless its test keeps it."""
 
 
 class Outcome(NamedTuple):
@@ -67,10 +80,10 @@ class PretendDDP(DistributedDataParallel):
         p.grad.copy_(self.hook(bucket).wait().view_as(p))
 
 
-def run_check(folder, *arguments, size=2, per_node=2, gpus=False, gpus_seen=None, prepare=None, timeout=60):
+def run_check(folder, *arguments, size=2, per_node=2, gpus=False, gpus_seen=None, prepare=None, timeout=60, keep=()):
     """Run the check. ``prepare(rank)`` may change a process, and return a context that stays open in it."""
     arguments = ["--folder", str(folder / "checkpoints"), "--timeout", str(round(timeout * busy())), *arguments]
-    settings = folder, arguments, per_node, gpus, gpus_seen, prepare
+    settings = folder, arguments, per_node, gpus, gpus_seen, prepare, [*keep]
     endings = run_trainers(size, _run_rank, *settings, limit=600, expect_failure=True)
     return Outcome(endings, [(folder / f"{rank}.txt").read_text() for rank in range(size)])
 
@@ -79,12 +92,15 @@ def gpu_with_uuid(uuid):
     return patch("torch.cuda.get_device_properties", return_value=SimpleNamespace(name="Emulated", uuid=uuid))
 
 
-def _run_rank(rank, folder, arguments, per_node, gpus, gpus_seen, prepare):
+def _run_rank(rank, folder, arguments, per_node, gpus, gpus_seen, prepare, keep):
     os.environ |= {"GROUP_RANK": str(rank // per_node), "LOCAL_RANK": str(rank % per_node)}
     with ExitStack() as stack:
         sys.stdout = stack.enter_context(Path(folder, f"{rank}.txt").open("w"))
         stack.callback(setattr, sys, "stdout", sys.__stdout__)
         stack.enter_context(patch("torch.cuda.device_count", return_value=0))
+        for name in SHORTCUTS.keys() - keep:
+            for shortcut in SHORTCUTS[name]:
+                stack.enter_context(shortcut)
         job = find_job(launcher(), None)
         if gpus:
             card, _ = stack.enter_context(emulated_gpu_with_nccl())

@@ -16,7 +16,7 @@ from lightning_slowmo.commands.check.options import DEFAULT_PRESETS
 from lightning_slowmo.engine.replica import Replica
 from lightning_slowmo.quantized.bucket_all_reduce import BucketAllReduce
 from lightning_slowmo.quantized.hook_transport import CollectivePeers
-from tests.commands.check.launching import FAILED, PASSED, run_check
+from tests.commands.check.launching import FAILED, PASSED, SHORTCUTS, run_check
 from tests.harness import busy, free_port
 from tests.preloaded import python
 
@@ -24,7 +24,7 @@ pytestmark = pytest.mark.processes
 
 
 def test_two_processes_pass_and_leave_no_files(tmp_path):
-    endings, (first, second) = run_check(tmp_path, "slowmo")
+    endings, (first, second) = run_check(tmp_path, "slowmo", keep=SHORTCUTS)
     assert endings == [PASSED] * 2, first + second
     assert [line.split()[1] for line in first.splitlines() if line.startswith("Stage")] == ["1", "2", "3", "4"]
     assert "only an NVIDIA H200 has confirmed them." in first
@@ -80,7 +80,7 @@ def test_a_missing_rank_is_named(tmp_path):
 
 
 def test_missing_ranks_are_named_with_a_timeout_shorter_than_rank_0_lingers(tmp_path):
-    endings, outputs = run_check(tmp_path, prepare=expecting_a_third_rank, timeout=1)
+    endings, outputs = run_check(tmp_path, prepare=expecting_a_third_rank, timeout=1, keep=["lingering"])
     assert endings == [FAILED] * 2
     assert "missing ranks: " in outputs[0]
 
@@ -90,7 +90,7 @@ def killing_rank_1(rank):
 
 
 def test_a_killed_rank_is_named(tmp_path):
-    endings, outputs = run_check(tmp_path, "slowmo", prepare=killing_rank_1)
+    endings, outputs = run_check(tmp_path, "slowmo", prepare=killing_rank_1, keep=["lingering"])
     assert endings == [FAILED, f"died with exit code {-signal.SIGKILL}"]
     assert "FAILED in stage 3 of 4 (syncs), at slowmo" in outputs[0]
     assert "No sign of life from rank 1." in outputs[0]
@@ -101,7 +101,7 @@ def stalling_rank_1(rank):
 
 
 def test_a_wait_that_never_ends_is_limited_and_reported_on_each_node(tmp_path):
-    endings, outputs = run_check(tmp_path, per_node=1, prepare=stalling_rank_1, timeout=3)
+    endings, outputs = run_check(tmp_path, per_node=1, prepare=stalling_rank_1, timeout=3, keep=["lingering"])
     assert endings == [FAILED] * 2
     for output in outputs:
         assert "FAILED in stage 2 of 4 (collectives), at connecting over gloo" in output
@@ -155,7 +155,7 @@ def shrinking_the_second_shard(rank):
 
 def test_a_repeatable_fault_in_a_divided_sync_is_found(tmp_path):
     arguments = "slowmo", "--processes-per-worker", "all"
-    endings, outputs = run_check(tmp_path, *arguments, size=4, prepare=shrinking_the_second_shard)
+    endings, outputs = run_check(tmp_path, *arguments, size=4, prepare=shrinking_the_second_shard, keep=["ddp"])
     assert endings == [FAILED] * 4
     assert "FAILED in stage 4 of 4 (Trainer), at slowmo, Trainer against simulation" in "".join(outputs)
 
@@ -193,7 +193,8 @@ def in_teams_of_two(rank):
 
 @pytest.mark.parametrize("per_node", [1, pytest.param(4, marks=pytest.mark.slow)])
 def test_a_large_job_passes_in_teams(per_node, tmp_path):
-    endings, outputs = run_check(tmp_path, "slowmo_osgp", size=4, per_node=per_node, prepare=in_teams_of_two)
+    options = {"size": 4, "per_node": per_node, "prepare": in_teams_of_two, "keep": ["ddp"]}
+    endings, outputs = run_check(tmp_path, "slowmo_osgp", **options)
     assert endings == [PASSED] * 4, outputs
     assert "run in 2 teams" in outputs[0]
     assert outputs[0].endswith("All checks passed.\n")

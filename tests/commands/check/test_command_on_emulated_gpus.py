@@ -18,7 +18,8 @@ pytestmark = pytest.mark.processes
 @pytest.mark.slow
 @pytest.mark.parametrize(("processes_per_worker", "presets"), [("all", ["lean", "quantized"]), ("1", DEFAULT_PRESETS)])
 def test_two_nodes_of_two_gpus_pass(processes_per_worker, presets, tmp_path):
-    endings, outputs = run_check(tmp_path, *presets, "--processes-per-worker", processes_per_worker, size=4, gpus=True)
+    arguments = *presets, "--processes-per-worker", processes_per_worker
+    endings, outputs = run_check(tmp_path, *arguments, size=4, gpus=True, keep=["ddp"])
     assert endings == [PASSED] * 4, outputs
     assert all(f"cuda:3 (Emulated, GPU-{rank}, TF32 off)" in outputs[0] for rank in range(4))
     assert "blocking collectives over nccl: right" in outputs[0]
@@ -75,7 +76,7 @@ def sharing_a_gpu(rank):
 
 
 def test_two_ranks_on_one_gpu_are_named_once_before_nccl_starts(tmp_path):
-    endings, outputs = run_check(tmp_path, gpus=True, prepare=sharing_a_gpu)
+    endings, outputs = run_check(tmp_path, gpus=True, prepare=sharing_a_gpu, keep=["lingering"])
     assert endings == [FAILED] * 2
     assert "".join(outputs).count("on rank 1:\n  Ranks 0 and 1 share the GPU GPU-0") == 1
     assert "Stage 2" not in outputs[0]
@@ -100,7 +101,7 @@ def test_a_gpu_in_exclusive_process_mode_is_explained(tmp_path):
 
 
 def test_gpus_without_a_process_are_named(tmp_path):
-    endings, outputs = run_check(tmp_path, "local_sgd", per_node=1, gpus=True, gpus_seen=8)
+    endings, outputs = run_check(tmp_path, "local_sgd", per_node=1, gpus=True, gpus_seen=8, keep=["ddp"])
     assert endings == [PASSED] * 2, outputs
     assert "has 8 GPUs, of which this job checks only 1." in outputs[0]
 

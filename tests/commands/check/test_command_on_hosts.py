@@ -9,7 +9,7 @@ from functools import partial
 import pytest
 
 from benchmarks.hosts.network import Network, enter
-from tests.commands.check.launching import FAILED, PASSED, run_check
+from tests.commands.check.launching import FAILED, PASSED, SHORTCUTS, run_check
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
@@ -42,7 +42,8 @@ def block(network, host, *ports):
 
 
 def run_on(network, folder, *arguments, **options):
-    return run_check(folder, *arguments, per_node=1, prepare=partial(on_its_host, network, folder), **options)
+    prepare = partial(on_its_host, network, folder)
+    return run_check(folder, *arguments, per_node=1, prepare=prepare, keep=SHORTCUTS, **options)
 
 
 def test_two_hosts_without_a_shared_disk_pass_and_measure_their_link(network, tmp_path):
