@@ -52,9 +52,10 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
 
 
 def restore_environment() -> Iterator[None]:
-    """Put back what Lightning changes in the environment: seeds and ports, which later tests would take over."""
-    before = dict(os.environ)
+    """Put back what later tests would take over: Lightning's seeds and ports, and the commands' import paths."""
+    before, import_path = dict(os.environ), [*sys.path]
     yield
+    sys.path[:] = import_path
     os.environ.clear()
     os.environ.update(before)
 
