@@ -8,9 +8,9 @@ from benchmarks.memory.life import Setting, measure
 from lightning_slowmo.costs.model import PEAK
 
 
-@pytest.mark.parametrize(("preset", "shrink"), [("slowmo", 2), pytest.param("lean", 1, marks=pytest.mark.slow)])
-def test_with_offloading_the_gpu_needs_at_most_half_a_copy_more_than_ddp(preset, shrink):
-    assert 4 < measure(Setting("gpu", "float32", 2, f"{preset}+offload", shrink))["all"] <= PEAK["ddp"] + 0.5
+@pytest.mark.parametrize("preset", ["slowmo", pytest.param("lean", marks=pytest.mark.slow)])
+def test_with_offloading_the_gpu_needs_at_most_half_a_copy_more_than_ddp(preset):
+    assert 4 < measure(Setting("gpu", "float32", 2, f"{preset}+offload"))["all"] <= PEAK["ddp"] + 0.5
 
 
 def test_ddp_needs_as_many_copies_of_a_shrunk_model_as_of_the_whole_one():
