@@ -75,7 +75,10 @@ def cache_merges():
             if resolvers - {"now"}:  # a merge evaluates what it replaces, which may depend on the environment
                 return config
             OmegaConf.clear_cache(config)  # of the time
-            merged[key] = pickle.dumps(config)
+            try:
+                merged[key] = pickle.dumps(config)
+            except pickle.PicklingError:  # fairseq's enums have no importable name
+                return config
         merged[key] = merged.pop(key)
         if len(merged) > KEPT_MERGES:
             del merged[next(iter(merged))]
