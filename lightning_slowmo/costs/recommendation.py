@@ -27,11 +27,10 @@ _OPENINGS = {
     RECOMMENDED: f"Use {RECOMMENDED}, at DDP's learning rate",
 } | {name: f"Use {name}, with DDP's settings" for name in HOOKS}
 
-_HOOK_IMPORTS = """\
-from lightning.pytorch.strategies import DDPStrategy
-from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import {}_compress_hook
-
-"""
+_HOOK_IMPORTS = (
+    "from lightning.pytorch.strategies import DDPStrategy\n"
+    "from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import {}_compress_hook\n\n"
+)
 
 _HOOKED_DDP = """\
 class HookedDDP(DDPStrategy):  # on CPUs, Lightning ignores ddp_comm_hook
