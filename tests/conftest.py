@@ -4,7 +4,7 @@ import os
 import sys
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from itertools import chain
 from multiprocessing import forkserver
 from pathlib import Path
@@ -30,7 +30,7 @@ def pytest_configure(config: pytest.Config) -> None:
     With more ranks than cores, gloo's event loop preempts a thread that holds its lock, and then spins for a time
     slice. A batch thread preempts no other, which makes a small all-reduce of four ranks on two cores 7 times as fast.
     """
-    if hasattr(os, "SCHED_BATCH"):
+    with suppress(AttributeError, OSError):  # not Linux, or a sandbox that refuses it
         os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
     server = ExitStack()
     server.enter_context(preloaded.serving())

@@ -68,9 +68,9 @@ def test_the_estimate_is_within_a_tenth_of_a_gain_that_was_measured_on_a_cpu(mod
     assert estimated_over_measured_gain(model) == pytest.approx(1, abs=0.1)
 
 
-def test_resnet18_is_promised_no_more_than_it_has_gained():
+def test_the_estimate_for_resnet18_is_at_most_a_fifth_too_low():
     """The estimate is 4.3, and so misses this gain by more than a tenth."""
-    assert estimated_over_measured_gain("resnet18") <= 1
+    assert 0.8 < estimated_over_measured_gain("resnet18") <= 1
 
 
 def test_time_that_the_bytes_do_not_explain_is_not_promised_as_a_gain():

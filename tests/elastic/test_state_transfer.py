@@ -117,7 +117,7 @@ def test_workers_may_unfreeze_layers_at_any_time(pool, in_optimizer):
         note, wait = await_steps(40)
         ends = [pool.submit(worker, 23, 10**5, note)]  # until another one ends
         wait()
-        ends += [pool.submit(worker, at, 80) for at in (31, 1000)]
+        ends += [pool.submit(worker, at, 150) for at in (31, 1000)]
         nets = [end.result(100) for end in ends]
     assert nets[0].sums == nets[1].sums == nets[2].sums
     assert abs(nets[0].sums[0] - Net().sums[0]) > 0.1
@@ -272,7 +272,7 @@ def test_state_that_cannot_be_sent_is_named(pool):
 
     with rendezvous(settled=True) as address:
         come, wait = await_steps(20, refused := Event())
-        first = pool.submit(worker, come, 100)
+        first = pool.submit(worker, come, 150)
         wait()
         with pytest.raises(SyncError, match="cannot load the state of Table"):
             worker(lambda *_: None, 20)

@@ -29,7 +29,7 @@ def step_all(engine):
     ("algorithm", "deferred", "layers", "steps", "without_sync"),
     [
         (EARLY_STAGES, True, 1, 72, 30),
-        (EARLY_STAGES, True, 9, 30, 9),
+        (EARLY_STAGES, True, 9, 72, 30),
         (SHORT_OVERLAP, False, 1, 30, 15),
         (SHORT_OVERLAP, False, 9, 30, 15),
     ],

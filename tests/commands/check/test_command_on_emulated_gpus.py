@@ -112,6 +112,7 @@ def timing_out_in_the_pipeline(rank):
 
 @pytest.mark.slow
 def test_a_timeout_of_the_overlapping_communicators_names_their_switch(tmp_path):
-    endings, outputs = run_check(tmp_path, "quantized", size=4, gpus=True, prepare=timing_out_in_the_pipeline)
+    options = {"prepare": timing_out_in_the_pipeline, "keep": ["lingering"]}
+    endings, outputs = run_check(tmp_path, "quantized", size=4, gpus=True, **options)
     assert endings == [FAILED] * 4
     assert "Next: if it has hung, rerun with SLOWMO_NODE_OVERLAP=0" in "".join(outputs)
