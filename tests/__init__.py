@@ -10,6 +10,7 @@ How to keep it cheap:
 
 * Simulate several workers in one process, with ``taking_turns`` in ``on_workers.py``, unless you test the behaviour of
   processes. Several fits can share the processes of one call of ``harness.py``.
+* A worker process costs 0.04 s and a tiny fit 0.08 s, unless they import a library that ``preload.py`` lacks.
 * Start a command with ``python()`` from ``preloaded``, which has already imported torch and Lightning. If you suspect
   it of causing a failure, set ``SLOWMO_TESTS_PYTHON`` to the path of the ordinary interpreter.
 * Cover a product of options with ``pairwise.py``, and take the distinct presets from ``algorithms/presets.py``.
