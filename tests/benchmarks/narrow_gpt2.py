@@ -1,7 +1,9 @@
 """A small model that the benchmarks of fine-tuning load in place of a pretrained one."""
 
+import pytest
 import torch
-import transformers
+
+transformers = pytest.importorskip("transformers")
 
 MODEL_BYTES = 4 * 1_238_016
 """Its size in float32."""
