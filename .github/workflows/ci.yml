@@ -83,7 +83,7 @@ jobs:
       matrix:
         target:
           [ci-strategies, ci-recipes, ci-library, test-long-manual, test-long-recipes, test-long-library,
-           coverage, mutations, faults-fixed, faults-elastic, goodput, oracle, combinations]
+           coverage, mutations, loops, faults-fixed, faults-elastic, goodput, oracle, combinations]
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5

@@ -4,7 +4,7 @@
 2. It ends with equal ranks, unless the manual's limits apply. Then its error names the idiom for skipping a step.
 3. No rank takes more than ``max_steps`` allows, no period lacks its checkpoint, and a resume is exact.
 
-CI runs a sample, ``make test-long`` the draws that once failed, and ``pytest --exhaustive tests/loops`` all of them.
+CI runs a sample, ``make test-long`` the draws that once failed, and ``make loops`` all of them.
 """
 
 import multiprocessing
