@@ -41,7 +41,7 @@ def train(workers, case, offload):
     model = nn.ModuleList([nn.Embedding(90, 90), nn.Linear(90, 140)]).to(dtype).to(CARD)
     optimizer = make_optimizer(model.parameters())
     engine = Engine(algorithm, [optimizer], workers, model, offload_slow_state=offload)
-    for step in range(15 if algorithm.sync_every == 6 else 18):
+    for step in range(18):
         for p in model.parameters():
             p.grad = torch.sin(99 * (1 + workers.rank) * p.detach()) + p.detach().sign()
         engine.after_backward()

@@ -32,7 +32,7 @@ PASSED, FAILED = "passed", "died with exit code 1"
 
 SHORTCUTS = {
     # The first failure is printed in any case. Lingering lets each node print it once, and tells live ranks from dead
-    # ones. So keep it if a fault raises RuntimeError or SyncError, or times out.
+    # ones. So keep it if a test reads that diagnosis, or the output of a second node.
     "lingering": [patch.object(monitor, "LINGER", 0), patch.object(startup, "LINGER", 0)],
     "large samples": [patch.object(link, "MOST", 4 * link.FEWEST), patch.dict(kernels.GROUPS, cpu=2**8)],
     # These two fits are the same for all presets.
