@@ -1,7 +1,7 @@
 """Finds the user's own code that a configuration names, and tells its versions apart.
 
 A target's code is the module in its name, and the modules that define it and its base classes. Other modules that
-these import do not count, and neither do installed packages, comments or formatting.
+these import do not count, and neither do installed packages, comments, docstrings or formatting.
 """
 
 import ast
@@ -12,6 +12,7 @@ import sys
 import sysconfig
 from collections.abc import Mapping
 from functools import cache
+from itertools import groupby
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -53,13 +54,27 @@ def modules_of(target: str) -> list[ModuleType]:
     return [sys.modules[name] for name in dict.fromkeys([named, *defining]) if name in sys.modules]
 
 
-def digests(config: DictConfig) -> dict[str, str]:
+def digests(config: DictConfig, with_docstrings: bool = False) -> dict[str, str]:
     """Return a digest of the user's code behind each key, such as ``model``, that can affect a run's result."""
     found = {}
     for key, target in own_targets(config).items():
-        if key.partition(".")[0] in GROUPS and (code := "\n".join(filter(None, map(_code, modules_of(target))))):
-            found[key] = hashlib.sha256(code.encode()).hexdigest()[:8]
+        if key.partition(".")[0] in GROUPS:
+            sources = filter(None, map(_source, modules_of(target)))
+            if code := "\n".join(_normalized(source, with_docstrings) for source in sources):
+                found[key] = hashlib.sha256(code.encode()).hexdigest()[:8]
     return found
+
+
+def earlier_digests(config: DictConfig) -> dict[str, str]:
+    """Return today's digest for each other one under which 0.20, which counted docstrings, has saved this code."""
+    now, earlier = digests(config), digests(config, with_docstrings=True)
+    return {earlier[key]: digest for key, digest in now.items() if earlier[key] != digest}
+
+
+def updated(had: Mapping[str, Any], earlier: Mapping[str, str]) -> dict[str, str]:
+    """Return saved digests in today's form, as far as :func:`earlier_digests` of some runs know it."""
+    versions = {key: [earlier.get(each, each) for each in str(digest).split("+")] for key, digest in had.items()}
+    return {key: "+".join(digest for digest, _ in groupby(each)) for key, each in versions.items()}
 
 
 def continued(had: Mapping[str, Any], now: Mapping[str, str]) -> dict[str, str]:
@@ -69,15 +84,28 @@ def continued(had: Mapping[str, Any], now: Mapping[str, str]) -> dict[str, str]:
 
 
 @cache  # a process keeps running what it has imported
-def _code(module: ModuleType) -> str:
-    """Return the source of one of the user's modules, without comments; an empty text for any other module."""
+def _source(module: ModuleType) -> bytes:
+    """Return the source of one of the user's modules; nothing for any other module."""
     file = Path(getattr(module, "__file__", None) or "")
     installed = sysconfig.get_path("stdlib"), site.getusersitepackages(), *site.getsitepackages()
     is_library = module.__name__.partition(".")[0] in LIBRARIES or any(map(file.is_relative_to, installed))
-    if is_library or file.suffix != ".py" or not file.is_file():
-        return ""
-    source = file.read_bytes()
+    return b"" if is_library or file.suffix != ".py" or not file.is_file() else file.read_bytes()
+
+
+def _normalized(source: bytes, with_docstrings: bool) -> str:
+    """Return a source in one format, without comments. Docstrings include the texts below attributes."""
     try:
-        return ast.unparse(ast.parse(source))
+        tree = ast.parse(source)
     except SyntaxError:  # it is being edited
         return repr(source)
+    for node in () if with_docstrings else ast.walk(tree):
+        if isinstance(node, ast.Module | ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef):
+            node.body = [statement for statement in node.body if not _is_text(statement)] or [ast.Pass()]
+    return ast.unparse(tree)
+
+
+def _is_text(statement: ast.stmt) -> bool:
+    match statement:
+        case ast.Expr(value=ast.Constant(value=str())):
+            return True
+    return False

@@ -111,6 +111,7 @@ class Record:
             and its hook, and for sharded workers.
         messages_per_sync: the sequential messages of a sync, as the algorithm states them.
         overlap_steps: the steps that overlap with a sync, likewise.
+        earlier_digests: for each digest that 0.20 has given the same code, today's; None in older records.
     """
 
     experiment: str | None
@@ -150,6 +151,7 @@ class Record:
     steps_per_sync: float | None = None
     messages_per_sync: float | None = None
     overlap_steps: float | None = None
+    earlier_digests: dict[str, str] | None = None
 
     @property
     def first_seed(self) -> int:

@@ -16,11 +16,13 @@ class CodeVersions(L.Callback):
 
     Attributes:
         digests: see :mod:`recipes.configuration.own_code`.
+        earlier: the digests that 0.20 has given the imported code, with today's.
     """
 
     def __init__(self, config: DictConfig) -> None:
         self._imported = own_code.digests(config)
         self.digests = self._imported
+        self.earlier = own_code.earlier_digests(config)
 
     def on_save_checkpoint(self, trainer: L.Trainer, pl_module: L.LightningModule, checkpoint: dict[str, Any]) -> None:
         """Add the digests."""
@@ -29,4 +31,4 @@ class CodeVersions(L.Callback):
 
     def on_load_checkpoint(self, trainer: L.Trainer, pl_module: L.LightningModule, checkpoint: dict[str, Any]) -> None:
         """Put those of the checkpoint first."""
-        self.digests = own_code.continued(checkpoint.get(KEY, {}), self._imported)
+        self.digests = own_code.continued(own_code.updated(checkpoint.get(KEY, {}), self.earlier), self._imported)

@@ -97,7 +97,8 @@ def run(config: DictConfig) -> Record | None:
                 logger.log_hyperparams({k: v for k, v in shared.items() if k in factories or k not in arguments.GROUPS})
             path = config.ckpt_path if "${" in (start.ckpt_path or "") else start.ckpt_path  # a URL with a variable
             trainer.fit(model, datamodule=data, ckpt_path=path, weights_only=config.get("weights_only", True))
-            measured = measure(trainer) | found._recorded() | {"parts": changes.parts, "code": code.digests}
+            measured = measure(trainer) | found._recorded() | {"parts": changes.parts}
+            measured |= {"code": code.digests, "earlier_digests": code.earlier}
             if config.trainer.get("enable_checkpointing") is not False:
                 save_final(trainer, config.run.folder)  # after the costs have been read
             metrics = final_metrics(config.metric, trainer, model, data, watch.validated, config.get("test") is True)

@@ -2,14 +2,18 @@
 
 import importlib
 import sys
+from dataclasses import replace
 
 import pytest
+import torch
 from omegaconf import OmegaConf
 
+from recipes.configuration.own_code import digests
 from recipes.report import summary
 from recipes.report.runs import find, group
 from recipes.storage import run_folder
 from recipes.storage.record import Record
+from recipes.training.code_versions import KEY
 from tests.recipes.outputs import record
 from tests.recipes.small_runs import TINY, configuration, train_here
 
@@ -21,6 +25,10 @@ class Base(ImageClassifier):
         return {} * super().training_step(*batch)
 """
 MINE = "model._target_=edited_model.Mine", "trainer.max_epochs=1"
+
+DOCUMENTED = BASE.format(1).replace("(ImageClassifier):", '(ImageClassifier):\n    """A model."""')
+DIGEST_OF_0_20 = "5e035ce7"
+"""What a run of 0.20 has saved for that source."""
 
 
 @pytest.fixture
@@ -68,6 +76,31 @@ def test_a_run_that_resumes_with_edited_code_records_both_versions(edit, tmp_pat
     train_here(tmp_path / "resumed", *MINE, "trainer.max_epochs=2", f"ckpt_path={checkpoint}")
     first, second, resumed = (Record.read(tmp_path / name).code for name in ("first", "second", "resumed"))
     assert resumed == {"model": f"{first['model']}+{second['model']}"}
+
+
+def test_no_docstring_is_a_part_of_a_digest_but_other_texts_are(edit):
+    def digest(source):
+        edit(source)
+        return digests(OmegaConf.create({"model": {"_target_": "edited_model.Mine"}}))["model"]
+
+    plain = "class Base:\n    name = 'a'\n    def step(self):\n        pass\n"
+    documented = "'Module.'\nclass Base:\n\t'Class.'\n\tname = 'a'\n\t'Attribute.'\n\tdef step(self):\n\t\t'Step.'\n"
+    assert digest(plain) == digest(documented) != digest(plain.replace("'a'", "'b'"))
+
+
+@pytest.mark.filterwarnings("ignore:This fit has")
+def test_runs_and_checkpoints_of_0_20_join_later_runs_of_their_code(edit, tmp_path):
+    edit(DOCUMENTED)
+    made = train_here(tmp_path / "1", *MINE, "callbacks=checkpoint")
+    replace(made, code={"model": DIGEST_OF_0_20}, earlier_digests=None).write(tmp_path / "1")
+    (path,) = (tmp_path / "1").rglob("last.ckpt")
+    torch.save(torch.load(path) | {KEY: {"model": DIGEST_OF_0_20}}, path)
+    train_here(tmp_path / "2", *MINE, "seed=2")
+    assert train_here(tmp_path / "resumed", *MINE, "trainer.max_epochs=2", f"ckpt_path={path}").code == made.code
+    edit(DOCUMENTED.replace("A model.", "The same model."))
+    train_here(tmp_path / "3", *MINE, "seed=3")
+    (problem,), remarks = group(find([tmp_path / name for name in "123"])[0])
+    assert ([len(each.runs) for each in problem.groups], remarks) == ([3], [])
 
 
 def test_runs_without_digests_join_the_only_version_and_strategies_are_compared_only_on_the_same_code(tmp_path):
