@@ -3,14 +3,14 @@
 import os
 import shlex
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from itertools import zip_longest
 from pathlib import Path
 
 from recipes.configuration.command_lines.report import make_parser
 from recipes.configuration.tables import compose_train, rows, table_named
-from recipes.report import escapes, search, stored_rows, summary
+from recipes.report import csv_files, escapes, search, selection, stored_rows, summary
 from recipes.report.page import page
 from recipes.report.plots import Picture, draw
 from recipes.report.predicted import Network
@@ -50,8 +50,6 @@ def main(arguments: Sequence[str] | None = None, made_by: str | None = None) -> 
         SystemExit: if there is no finished run, or the report cannot be written.
     """
     a = make_parser().parse_args(arguments)
-    link = Network(a.bandwidth or 1e8, a.latency, a.step_ms)
-    network = link if a.bandwidth else None
     try:
         runs, unread = find(a.folders, a.config_dir)
         paper = paper_figures(a.paper) if a.paper else {}
@@ -78,12 +76,18 @@ def main(arguments: Sequence[str] | None = None, made_by: str | None = None) -> 
         missing(f"{', '.join(unknown)}: no run has its final value. They have: {', '.join(final) or 'none'}.")
     also = tuple(name for name in a.also if name in final)
     problems = [replace(problem, also=also, paper=paper) for problem in problems]
+    link = Network(a.bandwidth or 1e8, a.latency, a.step_ms)
+    link = link.with_shared_steps(each for problem in problems for each in problem.groups)
+    network = link if a.bandwidth else None
+    problems = selection.with_rows(problems, a.row, missing)
     if a.baseline is not None:
-        problems = with_baseline(problems, a.baseline)
-    targets = [choose_target(problem, a.metric or curve_metric(problem), a.target, link) for problem in problems]
+        problems = selection.with_baseline(problems, a.baseline)
+    metrics = [a.metric or curve_metric(problem) for problem in problems]
+    plotted = [*zip(problems, metrics, strict=True)]
+    targets = [choose_target(problem, metric, a.target, link) for problem, metric in plotted]
     if a.target is not None and not any(targets):
         missing("--target needs the curve of a metric that the runs logged during training: name one with --metric.")
-    drawn = [(problem, draw(problem, a.metric or curve_metric(problem), network)) for problem in problems]
+    drawn = [(problem, draw(problem, metric, network)) for problem, metric in plotted]
     if a.metric and not any(name.name.startswith("over_") for _, pictures in drawn for name in pictures):
         logged = sorted({name for run in runs for row in run.history.values() for name in row})
         missing(f"No run logged {a.metric!r}. They logged: {', '.join(logged) or 'nothing'}.")
@@ -97,12 +101,16 @@ def main(arguments: Sequence[str] | None = None, made_by: str | None = None) -> 
     if not a.out and not Path(os.path.realpath(out)).is_relative_to(a.folders[0].resolve()):
         sys.exit(f"{out} is a link to {os.path.realpath(out)}. To write the report there, name that folder with --out.")
     title = a.title or default_title(runs)
+    numbers = {
+        "table.csv": csv_files.table(problems, link, targets),
+        "curves.csv": csv_files.curves(problems, metrics, link),
+    }
     try:
-        text = write(out, title, drawn, remarks, network, made_by, targets)
+        text = write(out, title, drawn, remarks, network, made_by, targets, numbers)
     except OSError as error:
         sys.exit(f"The report cannot be written to {out} ({error}). Choose a writable folder with --out.")
     has_plots = any(pictures for _, pictures in drawn)
-    plots = "plots, " if has_plots else ""
+    plots = "plots, curves.csv, " if has_plots else ""
     text += f"\n\nWritten to {out}: table.md, table.csv, table.tex, {plots}and index.html with everything."
     if not has_plots:
         text += " There are no plots, because no run logged a validation curve."
@@ -110,20 +118,6 @@ def main(arguments: Sequence[str] | None = None, made_by: str | None = None) -> 
         text += f" To contribute these results, send {stored_rows.FILE}."
     encoding = sys.stdout.encoding or "utf-8"
     print(text.encode(encoding, "replace").decode(encoding))  # the locale may lack some characters
-
-
-def with_baseline(problems: Sequence[Problem], name: str) -> list[Problem]:
-    """Return the problems with the named row first. A table without it keeps its first row, which its header names.
-
-    Raises:
-        SystemExit: if no table has the row.
-    """
-    chosen = [problem.with_baseline(name) for problem in problems]
-    if not any(chosen):
-        names = [*dict.fromkeys(problem.name(group) for problem in problems for group in problem.groups)]
-        listed = ", ".join(map(repr, names[: search.MOST_ROWS])) + (", ..." if len(names) > search.MOST_ROWS else "")
-        sys.exit(f"--baseline {name!r} is no row of this report: choose from {listed}.")
-    return [own or problem for own, problem in zip(chosen, problems, strict=True)]
 
 
 def curve_metric(problem: Problem) -> str:
@@ -163,6 +157,7 @@ def write(
     network: Network | None = None,
     made_by: str | None = None,
     targets: Sequence[Target | None] = (),
+    numbers: Mapping[str, str] | None = None,
 ) -> str:
     """Write all files of the report, in UTF-8.
 
@@ -174,6 +169,7 @@ def write(
         network: the link for which step times are estimated, if any.
         made_by: the command that started all the runs, if there was one.
         targets: each problem's target, if any.
+        numbers: the contents of the CSV files by name.
 
     Returns:
         The tables and comparisons, as in ``table.md``; of a search only the best rows.
@@ -205,7 +201,7 @@ def write(
     tables = [summary.latex(problem, network) for problem, _ in drawn]
     files = {
         "table.md": "\n\n".join([*sections, *extra]) + "\n",
-        "table.csv": summary.as_csv([problem for problem, _ in drawn], targets),
+        **(numbers or {}),
         "table.tex": "\n".join([*(f"% {line}".rstrip() for line in lines), *tables]) + "\n",
         "index.html": page(title, drawn, remarks, network, made_by, targets),
     }

@@ -1,6 +1,7 @@
 """The report as one self-contained HTML page, without scripts, in the reader's light or dark colour scheme."""
 
 from collections.abc import Sequence
+from dataclasses import fields
 from html import escape
 from itertools import zip_longest
 
@@ -66,7 +67,7 @@ def page(
     """
     parts = [f"<h1>{escape(title)}</h1>"]
     for (given, pictures), target in zip_longest(drawn, targets):
-        problem = _WithRoundedNames(given.groups, given.also, given.paper, given.is_first_chosen)
+        problem = _WithRoundedNames(**{each.name: getattr(given, each.name) for each in fields(given)})
         record = problem.record
         parts.append(f"<h2>{escape(record.model)} on {escape(record.data)}</h2>")
         about = [summary._parameters(problem), *summary._precision(problem)]

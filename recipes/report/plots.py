@@ -1,14 +1,13 @@
 """Plots of a problem's metric against steps, megabytes sent, seconds and swept hyperparameters, and of its rates."""
 
 import io
-import json
 import logging
 import re
 import warnings
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from itertools import cycle
-from math import isfinite, nan
+from math import isfinite
 from statistics import fmean
 from textwrap import wrap
 from typing import Any
@@ -22,12 +21,13 @@ from matplotlib.ticker import LogLocator, NullLocator
 
 from lightning_slowmo.colours import COLOURS
 from lightning_slowmo.commands.plot_labels import literal
-from recipes.report import fonts, parts, row_names, search
+from recipes.report import fonts, search
 from recipes.report.intervals import half_interval
 from recipes.report.predicted import Network, is_simulated
+from recipes.report.row_names import NUMBERS
 from recipes.report.runs import EVERY_STEP, PAYLOAD, Group, Problem, with_unit
-from recipes.report.setting_plots import has_own_ticks, mark_numbers, setting_plot, smallest_gap
-from recipes.storage.record import SWEPT
+from recipes.report.setting_plots import Look, setting_plot
+from recipes.report.swept import Sweep, sweeps
 
 logging.getLogger("fontTools").setLevel(logging.WARNING)  # it logs every font table that it embeds in a PDF
 
@@ -52,9 +52,14 @@ INK = "#010203"
 RATE = re.compile(r"train/lr(/.+)?|lr-.+")
 """The names of logged learning rates: the recipes', also by parameter group, and Lightning's for a custom module."""
 
+TRAINING_LOSSES = "train/epoch_loss", "train/loss"
+"""The mean loss of an epoch, and that of a single batch."""
+
+SOURCES = {"mb_sent": "progress/mb_sent", "payload_mb": PAYLOAD, "seconds": "progress/seconds"}
+"""The logged names of a run's costs, by the field of its record that has their final value."""
+
 AXES = {"steps": "optimizer steps", "mb": "MB sent per worker", "seconds": "seconds of training"}
-_SOURCES = {"mb": "progress/mb_sent", "payload": PAYLOAD, "seconds": "progress/seconds"}
-_SWEEPS = {"sync_every": "sync_every (τ), steps", "slow_momentum": "slow_momentum (β)"}
+_SOURCES = dict(zip(("mb", "payload", "seconds"), SOURCES.values(), strict=True))
 
 STYLE: dict[Any, Any] = {
     "font.size": 11,
@@ -90,7 +95,7 @@ class Picture:
         name: the file name, without a suffix.
         caption: a one-line description.
         png: the figure as PNG, on white.
-        pdf: the figure as PDF.
+        pdf: the figure as PDF, without its title, which a paper has as a caption.
         svg: the figure as inline SVG, with the page's background and text colour.
     """
 
@@ -100,15 +105,6 @@ class Picture:
     pdf: bytes
     svg: str
     _escaped: frozenset[str] = frozenset()  # the characters that no font has, which PNG and PDF show as code points
-
-
-@dataclass(frozen=True)
-class Look:
-    """The line style of a group."""
-
-    colour: str
-    dashes: str | tuple
-    marker: str
 
 
 def draw(problem: Problem, metric: str, network: Network | None = None) -> list[Picture]:
@@ -123,7 +119,9 @@ def draw(problem: Problem, metric: str, network: Network | None = None) -> list[
         The training curves and the learning rate, and the final metric over each swept setting. For a search the
         latter come first.
     """
-    over_settings, has_searched = _over_settings(problem)
+    swept = sweeps(problem)
+    over_settings = [_over_setting(problem, key, sweep) for key, sweep in swept.items()]
+    has_searched = search.is_search(problem) or not swept.keys() <= NUMBERS.keys()
     curves = _curves(problem, metric, network, _BEST_CURVES if has_searched else 0)
     return over_settings + curves if search.is_search(problem) else curves + over_settings
 
@@ -170,33 +168,31 @@ def _curves(problem: Problem, metric: str, network: Network | None, fewest: int)
     return pictures
 
 
-def _over_settings(problem: Problem) -> tuple[list[Picture], bool]:
-    """Render the final metric over each swept setting. Also return whether lines alone do not show the sweep."""
-    pictures, metric = [], problem.record.metric
-    is_search, searched = search.is_search(problem), search.searched(problem)
-    for name, label in _SWEEPS.items():
-        if not (lines := sweeps(problem, name)):
-            continue
-        caption, key = f"{metric} over {name}", f"strategy.algorithm.{name}"
-        if is_search and len(lines) > MOST_LINES:
-            caption += f", the best {MOST_LINES} of {len(lines):,} lines"
-            lines = dict(sorted(lines.items(), key=lambda line: -max(map(search.merit, line[1])))[:MOST_LINES])
-        pictures.append(_picture(name, caption, _sweep_plot(problem, lines, name, label)))
-        with_value = [group for group in problem.groups if getattr(group.record, name) is not None]
-        if not is_search or sum(map(len, lines.values())) == len(with_value):
-            searched.pop(key, None)
-    strategies = list(dict.fromkeys(group.record.label for group in search.ranked(problem.groups)))[:MOST_LINES]
-    colours = dict(zip(strategies, _series_colours(strategies), strict=True))
-    for key, values in searched.items():
-        caption = f"{metric} over {key}"
-        pictures.append(_picture(f"by_{key}", caption, setting_plot(problem, key, values, colours)))
-    return pictures, is_search or bool(searched)
+def _over_setting(problem: Problem, key: str, sweep: Sweep) -> Picture:
+    """Render the final metric over a swept setting."""
+    series = {name: [*groups] for name, groups in sweep.lines.items()} or _by_strategy(problem, sweep)
+    colours = _series_colours([groups[0].method for groups in series.values()])
+    looks = {
+        name: Look(colour, ("-", "--")[index // len(PALETTE) % 2], "osD^vP"[index % 6] if sweep.lines else "o")
+        for index, (name, colour) in enumerate(zip(series, colours, strict=True))
+    }
+    plot = setting_plot(problem, sweep, series, looks)
+    return _picture(f"by_{key}", f"{problem.record.metric} over {sweep.axis}", plot)
+
+
+def _by_strategy(problem: Problem, sweep: Sweep) -> dict[str, list[Group]]:
+    """Return the rows of each of the best strategies by its name, and all other rows as one series."""
+    series: dict[str, list[Group]] = {}
+    for group in search.ranked(sweep.values):
+        name = problem.family(group, group.method)
+        series.setdefault(name if name in series or len(series) < MOST_LINES - 1 else "others", []).append(group)
+    return series
 
 
 def _training_loss(groups: Sequence[Group]) -> str:
     """Return the metric of the training loss: each epoch's mean, or single batches if a run has only one epoch."""
-    has_epochs = all(len(curve(group, "train/epoch_loss", "steps")) > 1 for group in groups)
-    return "train/epoch_loss" if has_epochs else "train/loss"
+    of_epochs, of_batches = TRAINING_LOSSES
+    return of_epochs if all(len(curve(group, of_epochs, "steps")) > 1 for group in groups) else of_batches
 
 
 def curve(group: Group, metric: str, axis: str) -> list[Point]:
@@ -234,41 +230,13 @@ def learning_rates(group: Group) -> list[Point]:
     return curve(group, names[0], "steps") if names else []
 
 
-def sweeps(problem: Problem, name: str) -> dict[str, list[Group]]:
-    """Return the series of groups that differ in only one hyperparameter.
-
-    Args:
-        problem: the groups.
-        name: the hyperparameter, ``"sync_every"`` or ``"slow_momentum"``.
-
-    Returns:
-        Each series of two or more groups by its label, sorted by the hyperparameter.
-    """
-    other = "slow_momentum" if name == "sync_every" else "sync_every"
-    series: dict[tuple, list[Group]] = {}
-    places = {f"strategy.algorithm.{number}" for number in SWEPT}
-    for group in problem.groups:
-        record = group.record
-        if getattr(record, name) is not None:
-            rest = json.dumps(
-                {key: value for key, value in group.settings.items() if key not in places}, sort_keys=True
-            )
-            series.setdefault((record.label, getattr(record, other), rest, parts.identity(record)), []).append(group)
-    lines = [
-        sorted(groups, key=lambda group: getattr(group.record, name))
-        for groups in series.values()
-        if len({getattr(group.record, name) for group in groups}) > 1
-    ]
-    return dict(zip(row_names.line_names(lines, name), lines, strict=True))
-
-
 def _shown(logged: list[Group], fewest: int = 0) -> list[Group]:
     """Return the groups to plot: all of them, or the best of each strategy and the next best up to ``fewest``."""
     if len(logged) <= MOST_LINES:
         return logged
     by_strategy: dict[str, list[Group]] = {}
     for group in logged:
-        by_strategy.setdefault(group.record.label, []).append(group)
+        by_strategy.setdefault(group.method, []).append(group)
     leaders = [max(groups, key=search.merit) for groups in by_strategy.values()]
     enough = search.ranked(leaders)[:MOST_LINES]
     if len(enough) >= fewest:
@@ -279,7 +247,7 @@ def _shown(logged: list[Group], fewest: int = 0) -> list[Group]:
 
 def _choice(logged: list[Group], shown: list[Group]) -> str:
     """Describe the selection that :func:`_shown` has made, for the caption."""
-    labels = {group.record.label for group in logged}
+    labels = {group.method for group in logged}
     if len(labels) > MOST_LINES:
         return f"the best {MOST_LINES} strategies at their best"
     if len(shown) == len(labels):
@@ -299,7 +267,7 @@ def _curve_plot(
             look = looks[group]
             # The baseline is thicker, so that it stays visible under a line that coincides with it.
             axes.plot(xs, ys, color=look.colour, linestyle=look.dashes, label=literal(problem._label(group)),
-                      linewidth=3.2 if group.record.label in EVERY_STEP else 1.8,
+                      linewidth=3.2 if group.method in EVERY_STEP else 1.8,
                       marker=look.marker if len(xs) <= 30 else "", markersize=3.5 if len(xs) > 1 else 7,
                       fillstyle="full" if look.dashes == "-" else "none")  # fmt: skip
             seen += [*ys, *_draw_spread(axes, points, look)]
@@ -360,41 +328,6 @@ def _rate_plot(problem: Problem, lines: dict[Group, list], looks: dict[Group, Lo
     return plot
 
 
-def _sweep_plot(problem: Problem, lines: dict[str, list[Group]], name: str, label: str) -> Callable[[Axes], None]:
-    def plot(axes: Axes) -> None:
-        ticks = sorted({getattr(group.record, name) for groups in lines.values() for group in groups})
-        log = name == "sync_every" and min(ticks) > 0
-        colours = _series_colours([groups[0].record.label for groups in lines.values()])
-        # Offset the series, so that error bars do not overlap, by at most 0.15 of the gap between two ticks.
-        gap = min(1.0, smallest_gap(ticks, log)) if log else smallest_gap(ticks, log)
-        has_bars = any(group.half for groups in lines.values() for group in groups)
-        offset = gap * min(0.06, 0.3 / max(1, len(lines) - 1)) if has_bars and has_own_ticks(ticks, log) else 0.0
-        for i, (called, groups) in enumerate(lines.items()):
-            shift = offset * (i - (len(lines) - 1) / 2)
-            xs = [getattr(group.record, name) for group in groups]
-            halves = [group.half or nan for group in groups]  # a single seed has no interval, and NaN draws no bar
-            axes.errorbar(
-                [x * 2**shift if log else x + shift for x in xs],
-                [group.mean for group in groups],
-                halves if any(group.half for group in groups) else None,  # or the legend would still show one
-                color=colours[i],
-                linestyle=("-", "--", ":")[i // len(PALETTE) % 3],
-                marker="osD^vP"[i % 6],
-                markersize=5,
-                capsize=4,
-                label=literal(called),
-            )
-        mark_numbers(axes, ticks, log)
-        references = _references(problem, lines)
-        for group, dashes in zip(references, _reference_dashes(references), strict=True):
-            called = literal(problem._label(group))
-            axes.axhline(group.mean, color="#808080", linestyle=dashes, linewidth=1.6, label=called)
-        axes.set_xlabel(label)
-        axes.set_ylabel(literal(with_unit(problem.record.metric, problem)))
-
-    return plot
-
-
 def _series_colours(strategies: Sequence[str]) -> list[str]:
     """Return a colour for each series of a sweep. The first series of a strategy in ``COLOURS`` has that colour."""
     fixed = {strategies.index(name): COLOURS[name] for name in strategies if name in COLOURS}
@@ -405,24 +338,6 @@ def _series_colours(strategies: Sequence[str]) -> list[str]:
 def _free_colours(taken: Collection[str]) -> list[str]:
     """Return the rest of the palette, with the colours that stand for a strategy last."""
     return sorted((colour for colour in PALETTE if colour not in taken), key=[*COLOURS.values()].count)
-
-
-def _references(problem: Problem, lines: dict[str, list[Group]]) -> list[Group]:
-    """Return the baselines that a sweep plot shows as horizontal lines."""
-    swept = {group for groups in lines.values() for group in groups}
-    below = {*EVERY_STEP, *(group.base for group in swept if group.slow)}
-    found = [group for group in problem.groups if group not in swept and group.record.label in below]
-    if len(found) <= 3:
-        return found
-    best = search.ranked(group for group in found if group.record.label in EVERY_STEP)[:3]
-    return [group for group in found if group in best]
-
-
-def _reference_dashes(references: Sequence[Group]) -> list[tuple]:
-    """Return a different pattern for each of up to three baselines. The first with all-reduce is dotted."""
-    dotted = next((group for group in references if group.record.label in EVERY_STEP), None)
-    others = iter([(0, (5, 2)), (0, (5, 1.5, 1, 1.5)), (0, (10, 2))])
-    return [(0, (1, 1.5)) if group is dotted else next(others) for group in references]
 
 
 def _looks(groups: Sequence[Group]) -> dict[Group, Look]:
@@ -472,13 +387,15 @@ def _picture(name: str, caption: str, plot: Callable[[Axes], None]) -> Picture:
         png, pdf, svg = io.BytesIO(), io.BytesIO(), io.StringIO()
         _fix_layout(figure)
         figure.savefig(png, format="png", dpi=150, metadata={"Software": None})
-        figure.savefig(pdf, format="pdf", metadata={"CreationDate": None, "Creator": None, "Producer": None})
         with warnings.catch_warnings():
             if missing:
                 warnings.filterwarnings("ignore", "Glyph .* missing from|Matplotlib currently does not support")
                 rcParams["svg.fonttype"] = "none"
                 for_page = _figure(caption, plot, [each for each in missing if not each.isprintable()])
             for_page.savefig(svg, format="svg", transparent=True, metadata={"Date": None, "Creator": None})
+        figure.axes[0].set_title("", loc="left")
+        anonymous = dict.fromkeys(("CreationDate", "Creator", "Producer"))
+        figure.savefig(pdf, format="pdf", bbox_inches="tight", pad_inches=0.02, metadata=anonymous)
     drawn = svg.getvalue()
     drawn = drawn[drawn.index("<svg") :].replace(INK, "currentColor")
     return Picture(name, caption, png.getvalue(), pdf.getvalue(), drawn, missing)
@@ -498,10 +415,11 @@ def _figure(caption: str, plot: Callable[[Axes], None], escaped: Collection[str]
     axes.set_title(literal(_wrapped(fonts.escaped(caption, escaped), _TITLE_LENGTH)), loc="left")
     handles, names = axes.get_legend_handles_labels()
     names = [_wrapped(fonts.escaped(name, escaped), _LEGEND_LENGTH) for name in names]
-    columns = max(1, min(3, 60 // (max(map(_width, names)) + 10)))
+    columns = max(1, min(3, 66 // (max(map(_width, names), default=0) + 9)))
     lines = sum(1 + name.count("\n") for name in names)
     figure.set_figheight(3.6 + 0.24 * -(-lines // columns))  # the legend is below, never on the lines
-    figure.legend(handles, names, loc="outside lower left", ncols=columns, frameon=False, fontsize=10, handlelength=2.8)
+    spacing: dict[str, Any] = {"fontsize": 10, "handlelength": 2.8, "columnspacing": 1.2}
+    figure.legend(handles, names, loc="outside lower center", ncols=columns, frameon=False, **spacing)
     return figure
 
 

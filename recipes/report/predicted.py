@@ -1,12 +1,22 @@
 """Estimated step times on a given link, for simulated runs, whose measured times include no network."""
 
-from dataclasses import dataclass
+import json
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field, replace
 from functools import cache, partial
+from math import inf
+from statistics import median
 from typing import Literal
 
 from lightning_slowmo.costs.model import TRAFFIC, costs_on, plan, seconds
-from recipes.report.runs import PAYLOAD, Group, Run
+from recipes.report.runs import PAYLOAD, Group, Run, compressor_of_all_reduce
 from recipes.storage.record import Record
+
+_OF_A_STEP = ("model.", "data.", "trainer.precision", "trainer.accumulate_grad_batches", "trainer.accelerator")
+"""Prefixes of the settings that define the model and the batch."""
+
+_SAME_STEP = ("data.dirichlet", "data.held_out", "data.test_", "model.label_smoothing", "model.decay_norms")
+"""Prefixes of the recipes' settings among those that change neither."""
 
 
 @dataclass(frozen=True)
@@ -17,12 +27,26 @@ class Network:
         bandwidth: the bandwidth of each worker's link, in bits per second.
         latency: the latency of a short message, in seconds.
         step: the step time of a single worker without syncs, in seconds, to which their computation is added. None uses
-            the time measured in a simulated run, which contains it.
+            the time measured in simulated runs.
+        measured: the step time that a simulated row shares with others, see :meth:`with_shared_steps`.
     """
 
     bandwidth: float
     latency: float
     step: float | None = None
+    measured: Mapping[Group, float] = field(default_factory=dict, repr=False, compare=False)
+
+    def with_shared_steps(self, groups: Iterable[Group]) -> Network:
+        """Return the link with one step time for all simulated rows that have the same model and batch.
+
+        Their measured times differ by noise, which would rank them. The fastest row's has the least of the noise, and
+        of the syncs' computation.
+        """
+        kinds = {group: _kind_of_step(group) for group in groups if is_simulated(group.record)}
+        fastest: dict[str, float] = {}
+        for group, kind in kinds.items():
+            fastest[kind] = min(fastest.get(kind, inf), _measured_step(group))
+        return replace(self, measured={group: fastest[kind] for group, kind in kinds.items()})
 
     @property
     def name(self) -> str:
@@ -42,7 +66,7 @@ class Network:
         """
         record, step = group.record, self.step
         if step is None and is_simulated(record):
-            step = group.average("ms_per_step") / 1e3 / record.workers
+            step = self.measured.get(group) or _measured_step(group)
         if step is None or not (record.steps and record.parameters):
             return None
         if megabytes is None:
@@ -73,9 +97,24 @@ class Network:
         return found
 
 
+def _measured_step(group: Group) -> float:
+    """Return the seconds per step of one simulated worker: the median over the seeds."""
+    return median(run.record.ms_per_step / 1e3 / run.record.workers for run in group.runs)
+
+
+def _kind_of_step(group: Group) -> str:
+    """Return a text that is equal for rows with the same model, batch and device."""
+    record, settings = group.record, group.settings
+    own = {key: settings[key] for key in settings if key.startswith(_OF_A_STEP) and not key.startswith(_SAME_STEP)}
+    return json.dumps(
+        [record.data, record.model, record.parameters, record.workers, record.device, own], sort_keys=True
+    )
+
+
 def own_exchange(record: Record) -> tuple[float, float, float] | None:
     """Return the messages, period and overlap of the user's own method; None for a preset, or if they are unknown."""
-    if record.label in TRAFFIC and not any(key.startswith("strategy.") for key in record.code or ()):
+    is_own = any(key.startswith("strategy.") for key in record.code or ()) or compressor_of_all_reduce(record)
+    if record.label in TRAFFIC and not is_own:
         return None
     messages, period, overlap = record.messages_per_sync, record.steps_per_sync, record.overlap_steps
     return None if messages is None or period is None or overlap is None else (messages, period, overlap)

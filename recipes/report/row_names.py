@@ -9,7 +9,8 @@ from recipes.report import parts
 from recipes.storage.record import SWEPT
 lazy from recipes.report.runs import Group
 
-SYMBOLS = {"sync_every": "τ", "slow_momentum": "β"}
+NUMBERS = {f"strategy.algorithm.{name}": name for name in SWEPT}
+"""The fields of a record that stand for a setting, by config key."""
 
 OLDER = "by an older version"
 """The phrase for runs whose records have no settings, beside namesakes that do."""
@@ -28,6 +29,22 @@ class Setting(NamedTuple):
         return cls(key, value)
 
 
+class Renaming(NamedTuple):
+    """A user's label for the start of a row's name.
+
+    Attributes:
+        words: the number of the name's comma-separated parts that the label replaces.
+        label: the label.
+    """
+
+    words: int
+    label: str
+
+    def of(self, name: str) -> str:
+        """Return a name with its start replaced."""
+        return ", ".join([self.label, *name.split(", ")[self.words :]])
+
+
 Words = tuple[str | Setting, ...]
 """The parts of a name, which starts with its stem."""
 
@@ -40,8 +57,9 @@ class RowNames:
 
     Attributes:
         common: the overrides that all groups share.
-        exceptions: for each override that three or more groups share and one lacks, that group's stem if it is unique.
+        exceptions: for each override that three or more groups share and one lacks, that group if its stem is unique.
         edited: by group, the settings that distinguish it from others with the same overrides.
+        keys: the config keys in all names.
         names: by group, its name in the files of tables.
         labels: by group, its name in legends, in rankings and on the page, where ``slow_momentum`` is rounded too.
     """
@@ -50,19 +68,19 @@ class RowNames:
         namesakes = by_stem(groups)
         counts = Counter(setting for group in groups for setting in group.changed)
         self.common = tuple(sorted(setting for setting, count in counts.items() if count == len(groups)))
-        self.exceptions: dict[str, str] = {}
+        self.exceptions: dict[str, Group] = {}
         for setting in sorted(setting for setting, count in counts.items() if count == len(groups) - 1 >= 3):
-            lacking = stem(next(group for group in groups if setting not in group.changed))
-            if len(namesakes[lacking]) == 1:
+            lacking = next(group for group in groups if setting not in group.changed)
+            if len(namesakes[stem(lacking)]) == 1:
                 self.exceptions[setting] = lacking
         self.edited: dict[Group, dict[str, Any]] = {}
-        self.names: dict[Group, str] = {}
-        self.labels: dict[Group, str] = {}
-        for alike in namesakes.values():
-            self._name(alike)
+        words = {group: own for alike in namesakes.values() for group, own in self._words(alike)}
+        self.keys = _keys(words.values())
+        self.names = dict(zip(words, _spelled([*words.values()], exact=SWEPT), strict=True))
+        self.labels = dict(zip(words, _spelled([*words.values()]), strict=True))
 
-    def _name(self, groups: Sequence[Group]) -> None:
-        """Name the groups of one stem."""
+    def _words(self, groups: Sequence[Group]) -> Iterable[tuple[Group, Words]]:
+        """Return the groups of one stem with the parts of their names, and note their edits."""
         numbers = [name for name in SWEPT if len({getattr(group.record, name) for group in groups}) > 1]
         stated_once = {*self.common, *self.exceptions}
         called: list[Words] = []
@@ -71,35 +89,30 @@ class RowNames:
             apart = [Setting.parse(setting) for setting in group._changed_in_every_run if setting not in stated_once]
             called.append((stem(group), *swept, *apart, *history))
         edits = _edits(called, [group.settings for group in groups])
-        words = _with_edits(called, edits)
         self.edited |= zip(groups, edits, strict=True)
-        self.names |= zip(groups, _spelled(words, exact=SWEPT), strict=True)
-        self.labels |= zip(groups, _spelled(words), strict=True)
+        return zip(groups, _with_edits(called, edits), strict=True)
 
 
-def line_names(lines: Sequence[Sequence[Group]], axis: str) -> list[str]:
-    """Return a distinct name for each line of a sweep plot: its strategy, and the settings in which the lines differ.
+def line_names(
+    lines: Mapping[tuple[Group, ...], Mapping[str, Any]], heads: Sequence[str], axis: str, row_keys: Iterable[str]
+) -> list[str]:
+    """Return a name for each line of a sweep plot: its head, and the settings that tell it from others of that head.
 
     Args:
-        lines: the groups of each line, which differ only along the axis.
-        axis: the hyperparameter on the horizontal axis, one of ``SWEPT``.
+        lines: the groups of each line, which differ only along the axis, with their other settings.
+        heads: the strategy of each line, or the user's label.
+        axis: the config key of the horizontal axis.
+        row_keys: the config keys in the names of the rows.
     """
-    (other,) = set(SWEPT) - {axis}
-    firsts = [line[0] for line in lines]
-    numbers = defaultdict(set)
-    for group in firsts:
-        numbers[group.record.label].add(getattr(group.record, other))
     overridden = sorted({Setting.parse(setting).key for line in lines for group in line for setting in group.changed})
-    values = [{key: _value_along(line, key) for key in overridden} for line in lines]
-    keys = [key for key in overridden if len({own[key] for own in values}) > 1]
+    keys = [key for key in (*NUMBERS, *overridden) if key != axis]
+    values = [{key: _value_along(line, key) for key in keys} for line in lines]
     called: list[Words] = []
-    for group, own, history in zip(firsts, values, _histories(firsts), strict=True):
-        label, number = group.record.label, getattr(group.record, other)
-        symbol = [f"{SYMBOLS[other]} = {number:g}"] if number is not None and len(numbers[label]) > 1 else []
-        called.append((label, *symbol, *(Setting(key, own[key]) for key in keys if own[key]), *history))
-    along = f"strategy.algorithm.{axis}"
-    settings = [{key: value for key, value in group.settings.items() if key != along} for group in firsts]
-    return _numbered(_spelled(_with_edits(called, _edits(called, settings))))
+    for head, own, history in zip(heads, values, _histories([line[0] for line in lines]), strict=True):
+        namesakes = [other for other, its_head in zip(values, heads, strict=True) if its_head == head]
+        apart = [key for key in keys if own[key] and any(other[key] != own[key] for other in namesakes)]
+        called.append((head, *(Setting(NUMBERS.get(key, key), own[key]) for key in apart), *history))
+    return _spelled(_with_edits(called, _edits(called, [*lines.values()])), other_keys=row_keys)
 
 
 def stem(group: Group) -> str:
@@ -147,14 +160,15 @@ def _with_edits(called: Sequence[Words], edits: Sequence[Mapping[str, Any]]) -> 
     return [(*words, *(Setting(key, str(value)) for key, value in own.items())) for words, own in pairs]
 
 
-def _spelled(names: Sequence[Words], exact: Collection[str] = ()) -> list[str]:
+def _spelled(names: Sequence[Words], exact: Collection[str] = (), other_keys: Iterable[str] = ()) -> list[str]:
     """Spell names with short keys and rounded values, as far as they stay distinct.
 
     Args:
         names: the words of each name.
         exact: the keys whose values are never rounded.
+        other_keys: further keys with which no short key may be confused.
     """
-    short = _short_keys({word.key for words in names for word in words if isinstance(word, Setting)})
+    short = short_keys(_keys(names).union(other_keys))
 
     def spell(words: Words, in_full: Collection[str]) -> str:
         spelled = []
@@ -169,7 +183,11 @@ def _spelled(names: Sequence[Words], exact: Collection[str] = ()) -> list[str]:
     return [text if counts[text] == 1 else spell(words, short) for text, words in zip(texts, names, strict=True)]
 
 
-def _short_keys(keys: Collection[str]) -> dict[str, str]:
+def _keys(names: Iterable[Words]) -> set[str]:
+    return {word.key for words in names for word in words if isinstance(word, Setting)}
+
+
+def short_keys(keys: Collection[str]) -> dict[str, str]:
     """Return the shortest end of each dotted key that no other key has."""
 
     def ends(key: str) -> list[str]:
@@ -180,7 +198,7 @@ def _short_keys(keys: Collection[str]) -> dict[str, str]:
     return {key: next((end for end in ends(key) if counts[end] == 1), key) for key in keys}
 
 
-def _numbered(names: Iterable[str]) -> list[str]:
+def numbered(names: Iterable[str]) -> list[str]:
     """Append a number to each repetition of a name."""
     seen: Counter[str] = Counter()
     found = []

@@ -18,12 +18,12 @@ from recipes.configuration.tables import CONFIG_DIR
 from recipes.report import code_identity, data_identity, parts
 from recipes.report.intervals import half_interval
 from recipes.report.origin import Origin, origin_of
-from recipes.report.row_names import RowNames
+from recipes.report.row_names import NUMBERS, Renaming, RowNames, stem
 from recipes.report.soundness import LARGEST, check_record
 from recipes.storage.lines import read_numbers
 from recipes.storage.migrations import values
 from recipes.storage.migrations.history import reconstructed_settings, with_origin
-from recipes.storage.record import FILE, METRICS, SUPERSEDED, SWEPT, Record
+from recipes.storage.record import FILE, METRICS, SUPERSEDED, Record
 from recipes.storage.run_files import reading
 from recipes.tracking.logs import LOG
 
@@ -38,7 +38,7 @@ NOT_SETTINGS = (
 """Overrides that are not shown: the seed, fields of the record, and options that do not affect the result."""
 
 EVERY_STEP = ("ddp", "allreduce")
-"""The baselines: two equivalent strategies that all-reduce gradients at every step."""
+"""The baselines: two equivalent strategies that all-reduce gradients at every step, see :attr:`Group.method`."""
 
 PAYLOAD = "progress/payload_mb"
 """The logged megabytes of the algorithm's own messages."""
@@ -46,7 +46,7 @@ PAYLOAD = "progress/payload_mb"
 _UNCOUNTED_GROUPS = ("logger", "callbacks", "hydra")
 # These keys describe a paper's row, and do not identify it.
 _DESCRIPTIONS = ("unstated", "differences", "tunable", "data", "norm_batch", "metric")
-_NUMBERS = {f"strategy.algorithm.{name}" for name in SWEPT}
+_COMPRESSOR = "strategy.algorithm.compressor._target_"
 _CONFIG_NAME = re.compile(r"--config-name=[\w-]+(\.yaml)?")
 _ORDER = (*EVERY_STEP, *PRESETS)
 
@@ -132,7 +132,7 @@ class Group:
 
     def _value(self, key: str) -> Any:
         """Return a setting, or else the text of an override, such as a config group's; None if there is neither."""
-        if key in _NUMBERS and (number := getattr(self.record, key.rpartition(".")[2])) is not None:
+        if key in NUMBERS and (number := getattr(self.record, NUMBERS[key])) is not None:
             return number
         if key in self.settings:
             return self.settings[key]
@@ -153,10 +153,16 @@ class Group:
         """The half-width of the mean's 95 % interval; None if it is undefined."""
         return half_interval(list(self.values.values()))
 
+    @cached_property
+    def method(self) -> str:
+        """The strategy. An all-reduce with a compressor is no baseline, but a method of its own."""
+        compressor = compressor_of_all_reduce(self.record)
+        return f"{self.record.label} with {compressor}" if compressor else self.record.label
+
     @property
     def base(self) -> str:
-        """The strategy without SlowMo."""
-        label = self.record.label
+        """The method without SlowMo."""
+        label = self.method
         if label != "slowmo":
             return label.removeprefix("slowmo_")
         return "allreduce" if "base=AllReduce(" in self.record.algorithm else "local_sgd"
@@ -164,7 +170,7 @@ class Group:
     @property
     def slow(self) -> bool:
         """Whether the strategy has slow momentum."""
-        return self.base != self.record.label and self.record.slow_momentum != 0
+        return self.base != self.method and self.record.slow_momentum != 0
 
     @property
     def payload_mb(self) -> float | None:
@@ -190,12 +196,15 @@ class Problem:
         also: further metrics whose final values the table shows.
         paper: by row name, the figures of a paper's table of which these runs are a smaller version.
         is_first_chosen: whether the user has chosen the first group as the baseline.
+        renamed: the labels that the user has given to groups.
     """
 
     groups: tuple[Group, ...]
     also: tuple[str, ...] = ()
     paper: Mapping[str, float] = field(default_factory=dict, compare=False)
     is_first_chosen: bool = False
+    renamed: Mapping[Group, Renaming] = field(default_factory=dict, compare=False)
+    _all_names: RowNames | None = field(default=None, compare=False)  # from before a selection, which changes none
 
     @property
     def record(self) -> Record:
@@ -205,19 +214,19 @@ class Problem:
     @property
     def has_baseline(self) -> bool:
         """Whether the first group, with which the others are compared, is an all-reduce or the user's choice."""
-        return self.is_first_chosen or self.record.label in EVERY_STEP
+        return self.is_first_chosen or self.groups[0].method in EVERY_STEP
 
     def with_baseline(self, name: str) -> Problem | None:
         """Return the problem with the row of this name in the first place; None if it has no such row."""
         for group in self.groups:
-            if name in (self.name(group), self._label(group)):
+            if name in (self.name(group), self._label(group), self._names.names[group], self._names.labels[group]):
                 others = (other for other in self.groups if other is not group)
                 return replace(self, groups=(group, *others), is_first_chosen=True)
         return None
 
     @cached_property
     def _names(self) -> RowNames:
-        return RowNames(self.groups)
+        return self._all_names or RowNames(self.groups)
 
     @cached_property
     def _has_trials(self) -> bool:
@@ -231,19 +240,36 @@ class Problem:
     def shared_phrases(self) -> list[str]:
         """Return the overrides that the labels leave out, as phrases that continue "All"."""
         phrases = [f"with {', '.join(self.common)}"] if self.common else []
-        return phrases + [f"but {stem} with {setting}" for setting, stem in self._names.exceptions.items()]
+        for setting, lacking in self._names.exceptions.items():
+            but = f"but {self.family(lacking, stem(lacking))} " if lacking in self.groups else ""
+            if self.groups != (lacking,):
+                phrases.append(f"{but}with {setting}")
+        return phrases
 
     def name(self, group: Group) -> str:
-        """Return a group's label: its experiment or strategy, and the settings that distinguish it from namesakes."""
-        return self._names.names[group]
+        """Return a group's name: its experiment or strategy, and the settings that distinguish it from namesakes."""
+        return self._with_label(group, self._names.names[group])
 
     def _label(self, group: Group) -> str:
         """Return a group's name for a legend, a ranking or the page, with all of a sweeper's numbers rounded."""
-        return self._names.labels[group]
+        return self._with_label(group, self._names.labels[group])
+
+    def _with_label(self, group: Group, name: str) -> str:
+        return self.renamed[group].of(name) if group in self.renamed else name
+
+    def family(self, group: Group, default: str) -> str:
+        """Return the user's label of a group without the settings that follow it, or the default if it has none."""
+        return self.renamed[group].label if group in self.renamed else default
 
     def edited(self, group: Group) -> dict[str, Any]:
         """Return the settings that distinguish a group from others with the same overrides, after a config edit."""
         return dict(self._names.edited[group])
+
+
+def compressor_of_all_reduce(record: Record) -> str | None:
+    """Return the class with which a run has compressed the gradients of an all-reduce at every step, if any."""
+    target = (record.settings or {}).get(_COMPRESSOR) if record.label in EVERY_STEP else None
+    return str(target).rpartition(".")[2] if target else None
 
 
 def merit_of(value: float, mode: str) -> float:
@@ -387,7 +413,7 @@ def changed(overrides: Iterable[str]) -> tuple[str, ...]:
         name, _, value = override.partition("=")
         name = name.lstrip("+~")
         if (
-            name not in _NUMBERS
+            name not in NUMBERS
             and name not in NOT_SETTINGS
             and name.partition(".")[0].partition("/")[0] not in _UNCOUNTED_GROUPS
         ):
@@ -421,7 +447,7 @@ def _walk(top: Path) -> Iterator[Path]:
 def _rank(group: Group) -> tuple:
     """Return the sort key: the base algorithm, then without SlowMo before with it, then the hyperparameters."""
     record = group.record
-    place = _ORDER.index(group.base) if group.base in _ORDER else len(_ORDER)
+    place = next((_ORDER.index(name) for name in (group.base, record.label) if name in _ORDER), len(_ORDER))
     numbers = (record.sync_every or 0, record.slow_momentum or 0.0)
     steps = [part.step or 0 for part in record.parts or ()]
     return (place, group.base, group.slow, numbers, record.experiment or "", steps, group.changed)

@@ -1,12 +1,10 @@
 """Tables of a problem's groups, and comparisons with the base algorithms and with the papers."""
 
-import csv
-import io
 import json
 import math
 import shlex
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
-from itertools import combinations, zip_longest
+from itertools import combinations
 from pathlib import Path
 from statistics import fmean
 from typing import Any
@@ -18,7 +16,7 @@ from recipes.configuration.overrides import override
 from recipes.configuration.paper import _tuned
 from recipes.configuration.settings import PLACES as DATA_PATHS
 from recipes.report import code_identity, data_identity, escapes, parts, search
-from recipes.report.intervals import Difference, difference, half_interval, spread
+from recipes.report.intervals import Difference, difference, half_interval
 from recipes.report.predicted import Network, is_simulated, own_exchange
 from recipes.report.row_names import stem
 from recipes.report.runs import EVERY_STEP, Group, Problem, Run, _tail, with_unit
@@ -44,6 +42,11 @@ _RULE = r"\hline"
 
 NOTE = "± is a 95 % confidence interval over seeds (Student's t); differences are paired by seed"
 """The note below each table that has an interval."""
+
+SHARED_STEP = (
+    "gives rows with the same model and batch the measured step time of the fastest one's simulated worker, and so "
+    "leaves out what a method computes beyond that"
+)
 
 PARTS_OF_TIME = "sync/computing_seconds", "sync/rank_wait_seconds", "sync/link_wait_seconds"
 """The logged seconds since the previous entry."""
@@ -173,7 +176,7 @@ def target_note(problem: Problem, target: Target) -> str:
         if any(own_exchange(group.record) for group in problem.groups):
             time += " only for presets"
     elif all(is_simulated(group.record) for group in problem.groups):
-        time = "assumes the measured step time of one simulated worker"
+        time = SHARED_STEP
     else:
         time = "needs --step-ms, unless the workers were simulated"
     return f"Costs are per worker, at the first logged step that reaches the target; the prediction {time}."
@@ -205,6 +208,9 @@ def latex(problem: Problem, network: Network | None = None) -> str:
     note = [NOTE] if _has_intervals(problem) else []
     caption = ". ".join([_subject(problem), *shared, *note]) + "."
     cells = [[line[place].translate(LATEX) for place in kept] for line in (names, *lines)]
+    for line in cells:
+        if line[0].lstrip().startswith(("[", "*")):  # the end of the previous line would take it for its option
+            line[0] = "{}" + line[0]
     tabular = _tabulated(cells, "latex_raw").splitlines()
     rules = iter([r"\toprule", r"\midrule", r"\bottomrule"])  # the style latex_booktabs would escape the cells again
     return "\n".join(
@@ -219,44 +225,6 @@ def latex(problem: Problem, network: Network | None = None) -> str:
     )
 
 
-def as_csv(problems: Sequence[Problem], targets: Sequence[Target | None] = ()) -> str:
-    """Return the tables of all problems as CSV, with unrounded numbers."""
-    names = [
-        *("data", "model", "run", "experiment", "strategy", "sync_every", "slow_momentum", "settings", "metric"),
-        *("mode", "mean", "spread", "half_interval", "difference", "difference_half_interval", "paper", "paper_spread"),
-        *("mb_sent", "ms_per_step", "steps", "workers", "seeds", "values", "payload_mb"),
-        *dict.fromkeys(name for problem in problems for name in problem.also),
-        *("target", "seeds_at_target", "steps_to_target", "payload_mb_to_target", "seconds_to_target"),
-        "folders",
-    ]
-    file = io.StringIO()
-    writer = csv.DictWriter(file, names, lineterminator="\n")
-    writer.writerow({name: escapes.spreadsheet(name) for name in names})
-    for problem, target in zip_longest(problems, targets):
-        for group in problem.groups:
-            r = group.record
-            row: dict[str, Any] = {name: getattr(r, name) for name in ("data", "model", "experiment", "metric", "mode")}
-            row |= {name: getattr(r, name) for name in ("sync_every", "slow_momentum", "workers")}
-            row |= {name: group.average(name) for name in ("mb_sent", "ms_per_step", "steps")}
-            row |= {"run": problem.name(group), "strategy": r.label, "settings": " ".join(group.changed)}
-            row["folders"] = _folders(group.runs)
-            row = {name: escapes.spreadsheet(cell) for name, cell in row.items()}
-            row |= {"mean": group.mean, "spread": spread(list(group.values.values())), "half_interval": group.half}
-            if group is not problem.groups[0] and (versus := difference(group.values, problem.groups[0].values)):
-                row |= {"difference": versus.mean, "difference_half_interval": versus.half}
-            if paper_value(group) is not None:
-                row |= {"paper": paper_value(group), "paper_spread": (r.paper or {}).get("spread")}
-            row |= {"seeds": " ".join(map(str, group.values)), "values": " ".join(map(repr, group.values.values()))}
-            row |= {name: fmean(values.values()) for name in problem.also if (values := group.values_of(name))}
-            if target is not None:
-                costs = target.costs(group)
-                row |= {"target": target.value, "seeds_at_target": len(costs)}
-                columns = {name: [getattr(cost, name) for cost in costs] for name in ("steps", "payload_mb", "seconds")}
-                row |= {f"{name}_to_target": fmean(of) for name, of in columns.items() if of and None not in of}
-            writer.writerow(row | {"payload_mb": group.payload_mb})
-    return file.getvalue()
-
-
 def slowmo_pairs(problem: Problem) -> list[tuple[Group, Group]]:
     """Return each base together with a group that adds SlowMo to it."""
 
@@ -265,11 +233,9 @@ def slowmo_pairs(problem: Problem) -> list[tuple[Group, Group]]:
         return EVERY_STEP if base in EVERY_STEP else base, period, _conditions(group)
 
     labels = {*EVERY_STEP, *(group.base for group in problem.groups if group.slow)}
-    candidates = [group for group in problem.groups if group.record.label in labels]
-    alike = _bases(problem, candidates, lambda base: conditions(base, base.record.label))
-    same_optimizer = _bases(
-        problem, candidates, lambda base: (conditions(base, base.record.label), _of(base, "optimizer."))
-    )
+    candidates = [group for group in problem.groups if group.method in labels]
+    alike = _bases(problem, candidates, lambda base: conditions(base, base.method))
+    same_optimizer = _bases(problem, candidates, lambda base: (conditions(base, base.method), _of(base, "optimizer.")))
     pairs = []
     for slow in problem.groups:
         if slow.slow and candidates:
@@ -289,13 +255,15 @@ def _bases(problem: Problem, groups: Iterable[Group], key: Callable[[Group], Has
     return {each: bases if len(bases) <= _MOST_BASES else search.ranked(bases)[:1] for each, bases in found.items()}
 
 
-def slowmo_table(problem: Problem) -> list[list[str]]:
-    """Return the header and the rows of base → with SlowMo, as in the paper's Table 1.
-
-    The table is empty unless each base has one row with SlowMo: a sweep has its plot.
-    """
+def slowmo_table_pairs(problem: Problem) -> list[tuple[Group, Group]]:
+    """Return the :func:`slowmo_pairs` if each base has one row with SlowMo, and else none: a sweep has its plot."""
     pairs = slowmo_pairs(problem)
-    if not pairs or len({base for base, _ in pairs}) < len(pairs):
+    return pairs if len({base for base, _ in pairs}) == len(pairs) else []
+
+
+def slowmo_table(problem: Problem) -> list[list[str]]:
+    """Return the header and the rows of base → with SlowMo, as in the paper's Table 1; nothing if it has no rows."""
+    if not (pairs := slowmo_table_pairs(problem)):
         return []
     papers = [_change_in_paper(problem, base, slow) for base, slow in pairs]
     lines = [["base → with SlowMo", with_unit(problem.record.metric, problem), "difference", "in the paper"]]
@@ -319,12 +287,17 @@ def _change(metric: str, base: Mapping[int, float], slow: Mapping[int, float]) -
     return [f"{number(before, like)} → {number(before + paired.mean, like)}", _signed(paired, like)]
 
 
-def _change_in_paper(problem: Problem, base: Group, slow: Group) -> str:
-    """Format the paper's figures for a base and for SlowMo over it, and their difference."""
-    before, after = (
+def pair_in_paper(problem: Problem, base: Group, slow: Group) -> list[float | None]:
+    """Return the paper's figures for a base and for SlowMo over it."""
+    return [
         problem.paper.get((group.record.experiment or "").rpartition("/")[2], paper_value(group))
         for group in (base, slow)
-    )
+    ]
+
+
+def _change_in_paper(problem: Problem, base: Group, slow: Group) -> str:
+    """Format :func:`pair_in_paper`, and its difference."""
+    before, after = pair_in_paper(problem, base, slow)
     return MISSING if before is None or after is None else f"{after - before:+.2f} ({before:.2f} → {after:.2f})"
 
 
@@ -347,7 +320,7 @@ def optimizer_lines(problem: Problem) -> list[str]:
     def conditions(group: Group) -> Hashable:
         return _conditions(group), _of(group, "optimizer.")
 
-    bases = _bases(problem, [group for group in others if group.record.label in EVERY_STEP], conditions)
+    bases = _bases(problem, [group for group in others if group.method in EVERY_STEP], conditions)
     pairs = [(base, group) for group in others for base in bases.get(conditions(group), ())]
     lines = []
     for base, group in sorted(pairs, key=lambda pair: place[pair[0]]):
@@ -386,7 +359,7 @@ def prediction_lines(problem: Problem, network: Network | None) -> list[str]:
             sentence = "The predicted time of {} follows from the counted bytes, and lacks the syncs' computation."
         else:
             continue
-        strategies.setdefault(sentence, {})[stem(group)] = None
+        strategies.setdefault(sentence, {})[problem.family(group, stem(group))] = None
     return [sentence.format(", ".join(names)) for sentence, names in strategies.items()]
 
 

@@ -1,5 +1,6 @@
 """The results of sweeps that are too large to train, and the axes of their plots."""
 
+import csv
 from pathlib import Path
 
 import pytest
@@ -7,6 +8,7 @@ from matplotlib.figure import Figure
 
 from recipes.report import plots
 from recipes.report.runs import Group, Problem, Run
+from recipes.storage.record import METRICS
 from tests.recipes.outputs import record
 
 SYNC_EVERY, SLOW_MOMENTUM = "strategy.algorithm.sync_every", "strategy.algorithm.slow_momentum"
@@ -25,7 +27,18 @@ def row(settings, value=1.0, label="slowmo", seeds=(1,), edited=(), **fields):
     return Group(tuple(runs))
 
 
-def axes_of(groups):
+def write_runs(folder, groups):
+    """Write the records and the logs of some rows."""
+    for number, run in enumerate(run for group in groups for run in group.runs):
+        run.record.write(folder / str(number))
+        (log := folder / str(number) / METRICS).parent.mkdir()
+        with log.open("w", newline="") as file:
+            writer = csv.DictWriter(file, ["step", *{name for logged in run.history.values() for name in logged}])
+            writer.writeheader()
+            writer.writerows({"step": step} | logged for step, logged in run.history.items())
+
+
+def axes_of(groups, **fields):
     """Return the axes of each plot by its name, titled by its caption, without rendering them."""
     found = {}
 
@@ -34,5 +47,5 @@ def axes_of(groups):
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(plots, "_picture", picture)
-        plots.draw(Problem(tuple(groups)), "val/accuracy")
+        plots.draw(Problem(tuple(groups), **fields), "val/accuracy")
     return found

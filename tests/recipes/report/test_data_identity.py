@@ -8,8 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from recipes.report import plots, summary
+from recipes.report import summary
 from recipes.report.runs import find, group
+from recipes.report.swept import sweeps
 from tests.recipes.outputs import record
 from tests.recipes.own_data import OWN
 from tests.recipes.small_runs import TINY, command, finish, train_here
@@ -63,7 +64,7 @@ def test_in_drawn_sweeps_each_row_has_all_runs_on_one_data_set_and_is_compared_o
     assert len({problem.name(each) for each in problem.groups}) == len(problem.groups) == 4 * len(contents)
     assert all(each.values == {1: each.mean, 2: each.mean} for each in problem.groups)
     assert [base.mean == slow.mean for base, slow in summary.slowmo_pairs(problem)] == [True] * 2 * len(contents)
-    lines = plots.sweeps(problem, "sync_every")
+    lines = sweeps(problem)["strategy.algorithm.sync_every"].lines
     assert [first.mean == second.mean for first, second in lines.values()] == [True] * 2 * len(contents)
     assert not [name for name in lines if name.endswith(")")]  # settings name them, and no running number
 

@@ -26,10 +26,12 @@ from recipes.configuration.tables import compose_train
 from recipes.report import plots, summary
 from recipes.report.__main__ import main
 from recipes.report.intervals import difference
-from recipes.report.plots import INK, curve, sweeps
+from recipes.report.plots import INK, curve
 from recipes.report.runs import Group, Problem, Run, find, group
+from recipes.report.swept import sweeps
 from recipes.storage.record import Record
 from tests.recipes.outputs import record
+from tests.recipes.report.grids import SLOW_MOMENTUM, SYNC_EVERY
 from tests.recipes.small_runs import CONF, run_all, train_here
 
 COMMON = ["trainer.max_epochs=2", "trainer.limit_train_batches=12"]
@@ -166,11 +168,11 @@ def test_a_report_plots_the_training_loss_and_says_whether_it_validates_on_the_t
 
 
 @pytest.mark.parametrize(("seeds", "has_bars"), [([1], False), ([1, 2], True)])
-def test_a_sweep_has_error_bars_only_with_several_seeds(seeds, has_bars, tmp_path):
+def test_a_sweep_has_error_bars_only_with_several_seeds(seeds, has_bars, tmp_path, monkeypatch):
     for every, seed in product((6, 12), seeds):
         record(sync_every=every, seed=seed, value=every + seed).write(tmp_path / f"{every}_{seed}")
     (problem,), _ = group(find([tmp_path])[0])
-    plots._sweep_plot(problem, sweeps(problem, "sync_every"), "sync_every", "")(axes := Figure().subplots())
+    axes = drawn_axes(problem, monkeypatch)[f"by_{SYNC_EVERY}"]
     assert [series.has_yerr for series in axes.containers] == [has_bars]
 
 
@@ -186,12 +188,12 @@ def test_curves_show_the_validation_loss_if_the_metric_has_no_validation_counter
 def test_the_plots_are_pictures_and_their_points_are_logged_numbers(outputs, problem, tmp_path):
     main([str(outputs), "--out", str(tmp_path)])
     names = [
+        f"by_{SLOW_MOMENTUM}",
+        f"by_{SYNC_EVERY}",
         "learning_rate",
         "over_mb",
         "over_seconds",
         "over_steps",
-        "slow_momentum",
-        "sync_every",
         "train_epoch_loss",
     ]
     assert sorted(path.stem for path in tmp_path.glob("*.png")) == names
@@ -216,14 +218,14 @@ def test_the_plots_are_pictures_and_their_points_are_logged_numbers(outputs, pro
 
 @pytest.mark.processes
 def test_sweeps_are_lines_over_one_number_with_the_other_one_fixed(problem):
-    over_tau, over_beta = sweeps(problem, "sync_every"), sweeps(problem, "slow_momentum")
+    over_tau, over_beta = sweeps(problem)[SYNC_EVERY].lines, sweeps(problem)[SLOW_MOMENTUM].lines
     assert {name: [each.record.sync_every for each in line] for name, line in over_tau.items()} == {
-        "slowmo, β = 0.2": [6, 12],
-        "slowmo, β = 0.6": [6, 12],
+        "slowmo, slow_momentum=0.2": [6, 12],
+        "slowmo, slow_momentum=0.6": [6, 12],
     }
     assert {name: [each.record.slow_momentum for each in line] for name, line in over_beta.items()} == {
-        "slowmo, τ = 6": [0.2, 0.6],
-        "slowmo, τ = 12": [0.2, 0.6],
+        "slowmo, sync_every=6": [0.2, 0.6],
+        "slowmo, sync_every=12": [0.2, 0.6],
     }
 
 
@@ -543,7 +545,7 @@ def test_only_several_seeds_get_error_bars(seeds, bars, tmp_path, monkeypatch):
         return Group(tuple(Run(tmp_path, record(seed=seed, value=seed, sync_every=every), {}) for seed in seeds))
 
     axes = drawn_axes(Problem((row(6), row(12))), monkeypatch)
-    for name, count in ("over_mb", bars * (len(seeds) >= 5)), ("sync_every", bars):
+    for name, count in ("over_mb", bars * (len(seeds) >= 5)), (f"by_{SYNC_EVERY}", bars):
         caps = [y for each in axes[name].containers for cap in each.lines[1][:1] for y in cap.get_ydata()]
         assert numpy.isfinite(numpy.array(caps, dtype=float)).sum() == count
 
@@ -555,7 +557,7 @@ def test_a_sweep_plots_a_strategy_in_its_colour_and_others_in_none_of_those(tmp_
             overrides = f"strategy={strategy}", f"strategy.algorithm.sync_every={period}", "trainer.max_epochs=1"
             train_here(tmp_path / f"{strategy}_{period}", *overrides)
     (problem,), _ = group(find([tmp_path])[0])
-    series = drawn_axes(problem, monkeypatch)["sync_every"].containers
+    series = drawn_axes(problem, monkeypatch)[f"by_{SYNC_EVERY}"].containers
     colours = {each.get_label(): each.lines[0].get_color() for each in series}
     assert colours["slowmo"] == COLOURS["slowmo"]
     assert colours["qprsgd"] not in COLOURS.values()

@@ -3,16 +3,18 @@
 import math
 import random
 import warnings
+from dataclasses import replace
 from itertools import product
 
 import pytest
 from fontTools.fontBuilder import FontBuilder
 from fontTools.pens.ttGlyphPen import TTGlyphPen
 from matplotlib import font_manager
+from matplotlib.figure import Figure
 from matplotlib.text import Text
 
-from recipes.report import fonts, plots
-from recipes.report.runs import Problem
+from recipes.report import fonts, plots, swept
+from recipes.report.runs import Group, Problem
 from tests.recipes.report.grids import SLOW_MOMENTUM, SYNC_EVERY, axes_of, row
 
 VALUES = {
@@ -23,13 +25,11 @@ VALUES = {
     "data.batch_size": [8, 16, 32],
 }
 
-AXES = {"sync_every": SYNC_EVERY, "slow_momentum": SLOW_MOMENTUM}
-
 
 def drawn_grid(seed):
     """Return the rows of a grid over a few settings. One of them may have been changed in a config file."""
     draw = random.Random(seed)
-    swept = {draw.choice([*AXES.values()]), *draw.sample(sorted(VALUES), 2)}
+    swept = {draw.choice([SYNC_EVERY, SLOW_MOMENTUM]), *draw.sample(sorted(VALUES), 2)}
     values = {
         key: draw.sample(each, min(len(each), draw.randint(2, 3)) if key in swept else 1)
         for key, each in VALUES.items()
@@ -43,26 +43,27 @@ def drawn_grid(seed):
 
 
 def is_named(name, key, value):
-    """Return whether a name has a setting, by an end of its key or by its symbol, with at least four digits."""
-    spelled = name.replace("β = ", "slow_momentum=").replace("τ = ", "sync_every=")
-    given = [word.split("=") for word in spelled.split(", ")[1:]]
+    """Return whether a name has a setting, by an end of its key and with at least four digits."""
+    given = [word.split("=") for word in name.split(", ")[1:]]
     return any(f".{key}".endswith(f".{end}") and math.isclose(float(text), value, rel_tol=1e-3) for end, text in given)
 
 
 @pytest.mark.parametrize("seed", range(40))
 def test_in_drawn_grids_a_name_has_the_settings_that_distinguish_it(seed):
     problem = Problem(tuple(drawn_grid(seed)))
-    swept = {key for key in VALUES if len({group.settings[key] for group in problem.groups}) > 1}
+    keys = {key for key in VALUES if len({group.settings[key] for group in problem.groups}) > 1}
     named = [(None, {problem.name(group): [group] for group in problem.groups})]
-    named += [(key, plots.sweeps(problem, name)) for name, key in AXES.items() if key in swept]
+    sweeps = swept.sweeps(problem)
+    assert sweeps.keys() - {"strategy"} == keys
+    named += [(key, sweep.lines) for key, sweep in sweeps.items() if sweep.lines]
     for axis, lines in named:
         assert sum(map(len, lines.values())) == len(problem.groups)
         for name, groups in lines.items():
             label, *words = name.split(", ")
-            assert len({word.partition("=")[0] for word in words}) == len(words) == len(swept - {axis})
+            assert len({word.partition("=")[0] for word in words}) == len(words) == len(keys - {axis})
             for group in groups:
                 assert label == group.record.label
-                assert all(is_named(name, key, group.settings[key]) for key in swept - {axis})
+                assert all(is_named(name, key, group.settings[key]) for key in keys - {axis})
 
 
 @pytest.mark.parametrize("seed", range(12))
@@ -72,35 +73,104 @@ def test_in_drawn_grids_each_line_has_its_own_look_and_each_point_is_at_its_tick
     for name, axes in axes_of(groups).items():
         handles, labels = axes.get_legend_handles_labels()
         assert len(set(labels)) == len(labels)
-        if name.startswith("by_"):
-            key = name.removeprefix("by_")
-            for x, y in (point for series in axes.collections for point in series.get_offsets()):
-                if key == "strategy":
-                    assert axes.get_xticklabels()[round(x)].get_text() == by_result[y].record.label
-                else:
-                    assert x == by_result[y].settings[key]
-            continue
-        lines = [series[0] for series in axes.containers] if name in AXES else handles
+        key = name.removeprefix("by_")
+        lines = handles if key == name else [series[0] for series in axes.containers]
         assert len({(line.get_color(), line.get_linestyle(), line.get_marker()) for line in lines}) == len(lines)
-        if name in AXES:
-            scaled = math.log if axes.get_xscale() == "log" else float
-            for x, y in (point for line in lines for point in line.get_xydata()):
-                own = by_result[y].settings[AXES[name]]
-                gap = min(abs(scaled(tick) - scaled(own)) for tick in axes.get_xticks() if tick != own)
-                assert x == own or (own in axes.get_xticks() and abs(scaled(x) - scaled(own)) < gap / 5)
+        points = [point for line in lines for point in line.get_xydata()] if key != name else []
+        assert len(points) in (0, len(groups))
+        scaled = math.log if axes.get_xscale() == "log" else float
+        for x, y in points:
+            if key == "strategy":
+                assert axes.get_xticklabels()[round(x)].get_text() == by_result[y].record.label
+                continue
+            own = by_result[y].settings[key]
+            gap = min(abs(scaled(tick) - scaled(own)) for tick in axes.get_xticks() if tick != own)
+            assert x == own or (own in axes.get_xticks() and abs(scaled(x) - scaled(own)) < gap / 5)
+
+
+def with_values(settings, values, label="mine", **fields):
+    """Return a row whose seeds have given results."""
+    runs = row(settings, label=label, seeds=range(len(values)), **fields).runs
+    pairs = zip(runs, values, strict=True)
+    return Group(tuple(replace(run, record=replace(run.record, value=value)) for run, value in pairs))
+
+
+@pytest.mark.parametrize("key", [SYNC_EVERY, "strategy.algorithm.outer_optimizer.limit"])
+def test_two_values_give_one_plot_with_intervals_and_the_baseline(key):
+    ddp, *rows = with_values({}, [95, 96, 97], "ddp"), *(with_values({key: n}, [90, 90 + n, 91]) for n in (2, 4))
+    ((name, axes),) = [(name, axes) for name, axes in axes_of([ddp, *rows]).items() if name.startswith("by_")]
+    assert (name, axes.get_xlabel()) == (f"by_{key}", key.rpartition(".")[2])
+    ((line, _, (bars,)),) = axes.containers
+    assert (line.get_linestyle(), line.get_xydata().tolist()) == ("-", [[2, rows[0].mean], [4, rows[1].mean]])
+    assert [(high - low) / 2 for (_, low), (_, high) in bars.get_segments()] == pytest.approx([r.half for r in rows])
+    assert [[*line.get_ydata()] for line in axes.lines if line.get_label() == "ddp"] == [[96, 96]]
+
+
+def test_a_chosen_baseline_has_a_line_and_a_compressed_all_reduce_has_none():
+    top_k = row({"strategy.algorithm.compressor._target_": "lightning_slowmo.TopK"}, 70, "allreduce")
+    groups = row({}, 80, "sgp"), top_k, row({SYNC_EVERY: 6}), row({SYNC_EVERY: 12})
+    found = axes_of(groups, is_first_chosen=True)
+    assert [line.get_label() for line in found[f"by_{SYNC_EVERY}"].lines[1:]] == ["sgp"]
+    assert found["over_steps"].lines[1].get_linestyle() == "-"
+    assert not Problem((top_k,)).has_baseline
+
+
+@pytest.mark.parametrize(
+    ("mode", "results", "starred"),
+    [
+        ("max", [[90, 92, 94], [91, 93.1, 94.9]], [2]),  # paired, although the intervals overlap
+        ("min", [[90, 92, 94], [91, 93.1, 94.9]], [1]),
+        ("max", [[90, 92, 94], [92, 91, 93.5]], []),
+        ("max", [[90, 92, 94], [91, 93.1, 94.9], [80, 97, 90]], []),  # the third is last, but may be the best
+        ("max", [[90, 92, 94], [math.nan] * 3], [1]),
+        ("max", [[10], [90]], []),
+    ],
+)
+def test_only_a_resolved_lead_is_starred(mode, results, starred):
+    rows = [with_values({"optimizer.lr": lr}, values, mode=mode) for lr, values in enumerate(results, 1)]
+    assert [
+        x for line in axes_of(rows)["by_optimizer.lr"].lines if line.get_marker() == "*" for x in line.get_xdata()
+    ] == starred
+
+
+def test_two_settings_share_no_name_on_axes_or_in_the_rows_of_different_strategies():
+    inner, outer = "optimizer.lr", "strategy.algorithm.outer_optimizer.lr"
+    groups = [row({inner: lr}, label="ddp") for lr in (1, 2)]
+    groups += [row({inner: 1, outer: lr}, label="diloco", edited=[inner]) for lr in (1, 2)]
+    found, problem = axes_of(groups), Problem(tuple(groups))
+    assert [found[f"by_{key}"].get_xlabel() for key in (inner, outer)] == [inner, "outer_optimizer.lr"]
+    assert [*map(problem.name, groups[::2])] == ["ddp, optimizer.lr=1", "diloco, outer_optimizer.lr=1"]
+    assert axes_of(groups[2:])[f"by_{outer}"].get_xlabel() == "outer_optimizer.lr"
+
+
+def test_a_setting_that_copies_the_swept_number_does_not_break_its_line():
+    groups = [row({"trainer.workers": n, "strategy.workers": n}, edited=["strategy.workers"]) for n in (2, 8)]
+    assert swept.sweeps(Problem(tuple(groups)))["trainer.workers"].lines == {"slowmo": tuple(groups)}
+
+
+def test_a_pdf_has_no_title(monkeypatch):
+    titles, save = {}, Figure.savefig
+
+    def noting(figure, file, format, **options):
+        titles[format] = figure.axes[0].get_title("left")
+        save(figure, file, format=format, **options)
+
+    monkeypatch.setattr(Figure, "savefig", noting)
+    plots._picture("name", "Caption", lambda axes: axes.plot([0, 1], label="line"))
+    assert titles == {"png": "Caption", "svg": "Caption", "pdf": ""}
 
 
 def test_a_line_with_the_configured_value_is_named_by_it_beside_one_with_an_override():
     rates = {0.1: ("optimizer.lr",), 0.3: ()}
     groups = [row({SYNC_EVERY: n, "optimizer.lr": lr}, edited=rates[lr]) for lr, n in product(rates, (6, 12))]
-    assert list(plots.sweeps(Problem(tuple(groups)), "sync_every")) == ["slowmo, lr=0.1", "slowmo, lr=0.3"]
+    assert list(swept.sweeps(Problem(tuple(groups)))[SYNC_EVERY].lines) == ["slowmo, lr=0.1", "slowmo, lr=0.3"]
 
 
 def test_several_baselines_can_be_told_apart():
     baselines = [row({"optimizer.lr": lr}, 90 + lr, "ddp") for lr in (1, 2, 3, 4)] + [row({}, 80, "allreduce")]
     found = axes_of([*baselines, row({SYNC_EVERY: 6}), row({SYNC_EVERY: 12})])
     assert len({(line.get_color(), line.get_linestyle()) for line in found["over_steps"].lines}) == 7
-    _, *levels = found["sync_every"].lines
+    _, *levels = found[f"by_{SYNC_EVERY}"].lines
     assert [line.get_ydata()[0] for line in levels] == [92, 93, 94]
     assert len({line._unscaled_dash_pattern[1] for line in levels}) == 3
 

@@ -53,6 +53,33 @@ def test_a_preset_with_the_users_compressor_is_predicted_from_its_own_exchanges(
     assert seconds(network, edited) == seconds(network, OWN) != seconds(network, preset)
 
 
+def test_rows_with_the_same_model_and_batch_share_the_step_time_of_the_fastest(tmp_path):
+    simulated = {"strategy._target_": "lightning_slowmo.SimulatedStrategy", "data.batch_size": 16}
+    rows = {
+        "noisy": (80.0, {"optimizer.lr": 0.3, "data.dirichlet": 0.1}),
+        "quick": (40.0, {}),
+        "larger_batch": (120.0, {"data.batch_size": 64}),
+        "wider": (160.0, {"model.width": 8}),
+    }
+    for label, (ms, settings) in rows.items():
+        replace(OWN, label=label, ms_per_step=ms, settings=simulated | settings).write(tmp_path / label)
+
+    def predicted(*options):
+        main([str(tmp_path), "--bandwidth", "0.8mbit", "--latency", "0ms", *options])
+        lines = csv.DictReader((tmp_path / "report/table.csv").read_text().splitlines())
+        return {line["run"]: float(line["predicted_ms_per_step"]) for line in lines}
+
+    assert predicted() == pytest.approx({"noisy": 20, "quick": 20, "larger_batch": 40, "wider": 50})
+    assert predicted("--row", "noisy") == pytest.approx({"noisy": 20})
+
+
+def test_a_compressed_all_reduce_is_predicted_from_its_own_exchanges():
+    settings = {"strategy._target_": "lightning_slowmo.SimulatedStrategy"}
+    network, plain = Network(8e5, 0.005), replace(OWN, label="allreduce", settings=settings)
+    compressed = replace(plain, settings=settings | {"strategy.algorithm.compressor._target_": "lightning_slowmo.TopK"})
+    assert seconds(network, compressed) == seconds(network, OWN) != seconds(network, plain)
+
+
 @pytest.mark.parametrize(
     ("step", "changed", "sentence"),
     [

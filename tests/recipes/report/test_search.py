@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from recipes.report import plots, summary
+from recipes.report import csv_files, plots, summary
 from recipes.report.__main__ import main, write
 from recipes.report.origin import Origin
 from recipes.report.predicted import Network
@@ -47,8 +47,8 @@ def test_the_page_and_the_printed_table_start_with_the_best_and_the_files_keep_e
     assert not re.search(r"<td>[^<]*\d{9}", collapsed)  # a sweeper's numbers are rounded
     assert re.findall(in_html, collapsed) == [*results, "nan"]
     assert len(re.findall(in_markdown, (tmp_path / "table.md").read_text().partition("## Folders")[0])) == 40
-    with (tmp_path / "table.csv").open(newline="") as file:
-        assert [line["mean"] for line in csv.DictReader(file)] == [str(group.mean) for group in problem.groups]
+    lines = csv.DictReader(csv_files.table([problem], Network(1e8, 0.0)).splitlines())
+    assert [line["mean"] for line in lines] == [str(group.mean) for group in problem.groups]
 
 
 def test_a_search_plots_its_best_curves_and_every_trial_over_each_searched_setting():
@@ -61,9 +61,9 @@ def test_a_search_plots_its_best_curves_and_every_trial_over_each_searched_setti
     assert found["over_steps"].get_title().endswith("the best 5 rows")
     assert [found[f"by_{key}"].get_xscale() for key in keys] == ["linear", "log", "linear", "linear"]
     for key in keys:
-        (points,), (star, diverged) = found[f"by_{key}"].collections, found[f"by_{key}"].lines
-        assert sorted(points.get_offsets()[:, 1], reverse=True) == best
-        assert (list(star.get_ydata()), diverged.get_label()) == (best[:1], "off the scale or diverged (1)")
+        points, diverged = found[f"by_{key}"].lines  # and no star, as one seed resolves no lead
+        assert sorted(filter(math.isfinite, points.get_ydata()), reverse=True) == best
+        assert (points.get_linestyle(), diverged.get_label()) == ("None", "off the scale or diverged (1)")
 
 
 def test_an_exploded_loss_is_marked_at_the_edge_and_leaves_the_scale_to_the_others():
@@ -73,12 +73,15 @@ def test_an_exploded_loss_is_marked_at_the_edge_and_leaves_the_scale_to_the_othe
     assert list(axes.lines[-1].get_xdata()) == [1.0]
 
 
-def test_a_search_over_one_number_has_a_few_ticks_and_one_over_a_grid_a_few_lines():
+def test_a_search_over_one_number_has_a_few_ticks_and_one_over_a_grid_a_short_legend():
     draw = random.Random(0)
-    assert len(axes_of([row({SLOW_MOMENTUM: draw.random()}) for _ in range(40)])["slow_momentum"].get_xticks()) <= 12
+    assert (
+        len(axes_of([row({SLOW_MOMENTUM: draw.random()}) for _ in range(40)])[f"by_{SLOW_MOMENTUM}"].get_xticks()) <= 12
+    )
     grid = [row({SYNC_EVERY: every, "optimizer.lr": lr}, lr) for lr in range(1, 21) for every in (6, 12)]
-    labels = axes_of(grid)["sync_every"].get_legend_handles_labels()[1]
-    assert labels == [f"slowmo, lr={lr}" for lr in range(20, 12, -1)]
+    found = axes_of(grid)
+    assert found[f"by_{SYNC_EVERY}"].get_legend_handles_labels()[1] == ["slowmo"]
+    assert found["by_optimizer.lr"].get_legend_handles_labels()[1] == ["slowmo, sync_every=6", "slowmo, sync_every=12"]
 
 
 def test_a_trial_without_a_base_of_its_own_rate_is_compared_with_the_best_base():
@@ -96,6 +99,8 @@ def test_four_times_the_trials_take_at_most_four_times_the_calls(tmp_path, monke
         problem = Problem(tuple(trials(count, labels, experiment=None)))
         with cProfile.Profile() as profile:
             write(tmp_path, "Search", [(problem, plots.draw(problem, "val/accuracy"))])
+            csv_files.table([problem], Network(1e8, 0.0))
+            csv_files.curves([problem], ["val/accuracy"], Network(1e8, 0.0))
         return pstats.Stats(profile).total_calls
 
     assert calls(200) < 4.2 * calls(50)
