@@ -1,7 +1,7 @@
 """What a GPU has run, from rows like ``make gpu``'s. Each card has its own tables; sentences are of the last."""
 
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from itertools import product
 from math import inf
 from statistics import median
@@ -36,12 +36,12 @@ PLANNED = {
 """The preset of ``slowmo-plan`` for each strategy that has one."""
 
 
-NO_PROGRAMS = "The ordinary programs have run only on CPUs."
+NO_PROGRAMS = "`make gpu`'s test trainings over NCCL have not run on any GPU."
 
 OF_SUMMARIES = (
     "These rows are not from `make gpu`, but from an earlier script with the same method, which is not in the "
     "repository. Each cell is a single timing, taken after a profiler had run, so the host's share is an upper bound. "
-    "`ddp` ran as a Python hook, and the peaks after PowerSGD's may be 1 GB too high."
+    "`ddp` ran as a Python hook, and the peaks in the rows below PowerSGD may be 1 GB too high."
 )
 """The source and the limits of the step times that are stored as summaries."""
 
@@ -67,10 +67,12 @@ def _where(row: Row) -> str:
     return f"one {row['card']} with version {row['version']}"
 
 
-def _per_card(table: Callable[[list[Row]], str]) -> str:
-    """Return a table of each card's step times, with a caption."""
+def _per_card(table: Callable[[list[Row]], str], models: Collection[str]) -> str:
+    """Return a table of each card's step times with some models, with a caption."""
     tables = []
-    for rows in _current("step_times", "model", "strategy", "gbit").values():
+    for of_card in _current("step_times", "model", "strategy", "gbit").values():
+        if not (rows := [row for row in of_card if row["model"] in models]):
+            continue
         limits = f" {OF_SUMMARIES}" if rows[-1].get("summary") else ""
         tables.append(f"{table(rows)}\n\n*On one {rows[-1]['card']}; {code_of(rows)}.{limits}*")
     return "\n\n".join(tables)
@@ -103,8 +105,7 @@ def slowdowns(gbit: float) -> dict[str, float]:
 def step_times(model: str) -> str:
     """Return a model's milliseconds per step at each rate, with the bytes and the peak memory."""
 
-    def table(of_card: list[Row]) -> str:
-        rows = [row for row in of_card if row["model"] == model]
+    def table(rows: list[Row]) -> str:
         rates = sorted({row["gbit"] or inf for row in rows}, reverse=True)
         lines = []
         for name, label in LABELS.items():
@@ -115,11 +116,11 @@ def step_times(model: str) -> str:
         links = ("free link" if rate == inf else f"{rate:g} Gbit/s" for rate in rates)
         return markdown(("ms per step", *links, "MB sent", "peak GB"), lines)
 
-    return _per_card(table)
+    return _per_card(table, [model])
 
 
 def models(gbit: str) -> str:
-    """Return for each model and strategy the step time on a link, the emulation's share of it, and the peak memory."""
+    """Return the step times on a link, the emulation's share and the peak memory of the models other than GPT-2."""
 
     def table(rows: list[Row]) -> str:
         shown = {(row["model"], row["strategy"]): row for row in rows if row["gbit"] == float(gbit)}
@@ -133,7 +134,7 @@ def models(gbit: str) -> str:
         times = f"{1e3 * row['seconds']:.1f}", f"{_slowdown(row):.2f}", mirror
         return [MODELS[row["model"]], LABELS[row["strategy"]], *times, _gigabytes([row])]
 
-    return _per_card(table)
+    return _per_card(table, MODELS.keys() - {"gpt2"}) or "No GPU has timed the other models."
 
 
 def planner_ratio(row: Row) -> float:
@@ -172,7 +173,7 @@ def what_has_run() -> str:
     versions = "Python {python}, torch {torch}, Triton {triton} and NCCL {nccl}".format_map(checks[-1])
     command = next((f"{row['outcome']} over {row['backend'].replace('nccl', 'NCCL')}" for row in commands), "not ended")
     runs = [row["outcome"] for row in _runs_of_programs()]
-    of_programs = f"Of {len(runs)} runs of ordinary programs over NCCL, {runs.count('passed')} passed."
+    of_programs = f"Of {len(runs)} test trainings over NCCL, {runs.count('passed')} passed."
     return (
         f"On {_where(checks[-1])}, under {versions}, {counts}. `{COMMAND}` has {command}. "
         f"{of_programs if runs else NO_PROGRAMS}"

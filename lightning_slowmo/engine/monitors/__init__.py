@@ -1,1 +1,1 @@
-"""Checks and warnings that change no weight."""
+"""Checks and warnings during training. Only the guard changes weights, to repair those that differ between workers."""
