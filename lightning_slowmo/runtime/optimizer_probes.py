@@ -1,15 +1,13 @@
 """Detects optimizer behaviour by running steps on tiny parameters, so that third-party optimizers work, too.
 
-A probe that fails says nothing about the optimizer. It is repeated on the other kind of
-:mod:`~lightning_slowmo.runtime.trial_optimizers`, and if that fails too, a warning says what is assumed.
+A probe that fails says nothing about the optimizer. It is repeated on the other kind of stand-in, and then, with a
+warning, on the wrapped optimizer or the base class.
 """
 
 import warnings
-from collections.abc import Callable, Hashable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from functools import partial
-from inspect import unwrap
-from threading import RLock
+from inspect import isabstract, unwrap
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
@@ -18,18 +16,11 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from lightning_slowmo.runtime.packed_state import editing, is_packed, unpacked
-from lightning_slowmo.runtime.trial_optimizers import (
-    CollectiveError,
-    Trial,
-    guarded_copy,
-    guarded_instance,
-    new_instance,
-    wrapped_by,
-)
+from lightning_slowmo.runtime.trial_optimizers import CollectiveError, Trial, copy_of, guarded, new_instance, wrapped_by
+from lightning_slowmo.runtime.wrapped_optimizers import is_named
 
 _TORCH_CLASSES = {kind for kind in vars(torch.optim).values() if isinstance(kind, type)} - {Optimizer}
 
-_lock = RLock()
 _warned_of = WeakSet[Optimizer]()
 
 
@@ -39,18 +30,8 @@ def is_per_element_state(buffer: Any, p: Tensor) -> bool:
     return matches and (buffer.is_floating_point() or buffer.is_complex())
 
 
-@contextmanager
-def _probing() -> Iterator[None]:
-    """Restore the random generator after a probe, and run one probe at a time, also within an evaluation.
-
-    The generator and the flags of dispatch modes are global, so probes in two threads would restore each other's.
-    """
-    with _lock, torch.random.fork_rng(devices=[]), torch.inference_mode(False), torch.enable_grad():
-        yield
-
-
 def _probe[T](optimizer: Optimizer, ask: Callable[[Trial], T], *stand_ins: Any, **options: Any) -> T | None:
-    """Return the answer of the first stand-in that gives one; None, with a warning, if none does.
+    """Return the first answer of a stand-in. If there is none, warn, and probe :func:`_underlying` or return None.
 
     Args:
         optimizer: the real optimizer.
@@ -59,22 +40,36 @@ def _probe[T](optimizer: Optimizer, ask: Callable[[Trial], T], *stand_ins: Any, 
         options: replace those of the optimizer.
     """
     errors = []
-    for stand_in in stand_ins or (new_instance, guarded_copy):
+    for stand_in in stand_ins or (new_instance, copy_of):
         try:
-            with _probing(), stand_in(optimizer, options) as trial:
-                return ask(trial)
+            with guarded(optimizer):
+                return ask(stand_in(optimizer, options))
         except Exception as error:
             errors.append(repr(error))
     if optimizer.param_groups and optimizer not in _warned_of:  # Lightning's placeholder for no optimizer has no groups
         _warned_of.add(optimizer)
         warnings.warn(
             f"Trial steps of {type(optimizer).__name__} failed with {' and '.join(dict.fromkeys(errors))}. It is "
-            "assumed to keep no part of the weights in its state, to run no collectives, and to step like its base "
-            "class or the optimizer that it wraps, or else like Adam. If that is wrong, let its constructor take the "
+            "assumed to behave like the optimizer that it wraps or its base class, or else like Adam. If it differs in "
+            "the weight copies in its state, in its collectives or in stepping like SGD, let its constructor take the "
             "parameters and the entries of its defaults, and let its step need only the gradients.",
             stacklevel=2,
         )
-    return None
+    if (other := _underlying(optimizer)) is None or _has_torchs_step(other):
+        return None
+    _warned_of.add(other)
+    return _probe(other, ask, *stand_ins, **options)
+
+
+def _underlying(optimizer: Optimizer) -> Optimizer | None:
+    """Return the wrapped optimizer, or else the optimizer's attributes in its next base class that has a step."""
+    bases = (kind for kind in type(optimizer).__mro__[1:] if issubclass(kind, Optimizer) and not isabstract(kind))
+    base = next((kind for kind in bases if kind.step is not Optimizer.step), None)
+    if (wrapped := wrapped_by(optimizer)) or base is None:
+        return wrapped
+    other = object.__new__(base)
+    vars(other).update(vars(optimizer))
+    return other
 
 
 def _torch_base(optimizer: Optimizer) -> Any:
@@ -88,7 +83,6 @@ def _has_torchs_step(optimizer: Optimizer) -> bool:
 
 
 _copies: WeakKeyDictionary[Any, tuple[str, ...]] = WeakKeyDictionary()
-_copies_by_kind: dict[Hashable, tuple[str, ...] | None] = {}
 
 
 def weight_copy_keys(optimizer: Optimizer) -> tuple[str, ...]:
@@ -97,17 +91,10 @@ def weight_copy_keys(optimizer: Optimizer) -> tuple[str, ...]:
     The probe steps with zero gradients; only weight copies then equal the weights.
     """
     if optimizer not in _copies:
-        if _copies_by_kind.get(kind := _kind(optimizer)) is None:
-            _copies_by_kind[kind] = _probe(optimizer, _find_copies)
-        _copies[optimizer] = _copies_by_kind[kind] or ()
+        by_class = ("ax",) if isinstance(innermost(optimizer), torch.optim.ASGD) else ()
+        found = None if _has_torchs_step(optimizer) else _probe(optimizer, _find_copies)
+        _copies[optimizer] = by_class if found is None else found
     return _copies[optimizer]
-
-
-def _kind(optimizer: Optimizer) -> tuple[object, ...]:
-    """Return all that an optimizer's probe depends on, so that a loop with one per parameter runs a single probe."""
-    inner = wrapped_by(optimizer)
-    tensors = ((p.dtype, p.device) for group in optimizer.param_groups for p in group["params"])
-    return type(optimizer), repr(getattr(optimizer, "defaults", {})), _kind(inner) if inner else frozenset(tensors)
 
 
 def _find_copies(trial: Trial) -> tuple[str, ...]:
@@ -216,7 +203,7 @@ def runs_collectives(optimizer: Optimizer) -> bool:
     """Return whether an optimizer's step runs collectives of its own, as sharded optimizers do."""
     if _has_torchs_step(optimizer):
         return False
-    return bool(_probe(optimizer, _finds_collective, guarded_copy, guarded_instance))
+    return is_named(optimizer, ["zeroredundancy"]) or bool(_probe(optimizer, _finds_collective, copy_of, new_instance))
 
 
 def _finds_collective(trial: Trial) -> bool:

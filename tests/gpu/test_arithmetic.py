@@ -21,7 +21,9 @@ from lightning_slowmo.engine.tensors.overwrites import WeightOverwriteDetector
 from lightning_slowmo.kernels.orthogonalize import orthogonal_factor
 from lightning_slowmo.kernels.row_rules import norm_matched_mean, orthogonalized_mean
 from lightning_slowmo.runtime.all_reduce.chunks import reduce_by_width
+from lightning_slowmo.runtime.optimizer_probes import weight_copy_keys
 from lightning_slowmo.runtime.report import relative_drift
+from tests.algorithms.optimizers import ScheduleFreeSGD
 from tests.gpu.cases import BROAD, CASES, noise_of_the_cpu, train
 
 BRANCHES = {
@@ -49,6 +51,7 @@ BRANCHES = {
     "communication/direct.py": "test_side_stream.py, and tests/communication/test_control_plane.py for the CPU",
     "communication/scheduling.py": "test_nodes.py: it copies a transfer's messages through host memory",
     "runtime/peer_exchange.py": "test_on_pretend.py: it only reuses memory on the CPU",
+    "runtime/trial_optimizers.py": "test_an_optimizer_is_probed_on_the_gpu",
     "runtime/report.py": "test_norms_and_drift_are_those_of_the_cpu",
     "engine/monitors/step_monitor.py": "test_updates_by_hand_get_a_warning_unless_a_cuda_graph_is_captured",
     "quantized/ddp_hook.py": "tests/costs/test_bucket_sizes.py",
@@ -102,6 +105,12 @@ every_matrix = pytest.mark.parametrize("name", MATRICES)
 def test_every_module_that_branches_on_the_device_is_listed():
     root, branch = Path(lightning_slowmo.__file__).parent, re.compile(r'\.is_cuda|\.is_cpu|\.type [!=]= "')
     assert {f.relative_to(root).as_posix() for f in root.rglob("*.py") if branch.search(f.read_text())} == {*BRANCHES}
+
+
+@pytest.mark.filterwarnings("error:Trial steps")
+def test_an_optimizer_is_probed_on_the_gpu():
+    with Pretend():
+        assert weight_copy_keys(ScheduleFreeSGD([torch.nn.Parameter(torch.ones(2).to(CARD))])) == ("z",)
 
 
 def test_the_emulated_gpu_rounds_products_to_tf32_only_if_the_setting_allows_it():

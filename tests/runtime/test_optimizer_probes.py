@@ -1,19 +1,24 @@
-"""What an optimizer does is found without a change to its parameters and its state."""
+"""What an optimizer does is found without a change to it, or to anything that it holds."""
 
+import random
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
 from threading import Event
 from typing import TYPE_CHECKING
 
+import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
 from lightning.pytorch.core.optimizer import _MockOptimizer
 from torch.distributed.optim import ZeroRedundancyOptimizer
+from torch.optim.optimizer import register_optimizer_step_post_hook
 from torch.utils._python_dispatch import is_in_torch_dispatch_mode
 
 from lightning_slowmo import Engine, SlowMo, local_steps
 from lightning_slowmo.runtime.optimizer_probes import compensation_key, proportional, runs_collectives, weight_copy_keys
 from tests.on_workers import taking_turns
+from tests.runtime.low_bits import needs_torchao, optimizer_named
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -50,6 +55,7 @@ def alone(tmp_path):
     dist.destroy_process_group()
 
 
+@pytest.mark.filterwarnings("error:Trial steps")
 def test_optimizers_that_run_collectives_are_detected(alone):
     net = torch.nn.Linear(3, 5)
     parameters, before = list(net.parameters()), [p.detach().clone() for p in net.parameters()]
@@ -206,10 +212,114 @@ def test_the_answers_depend_neither_on_annotations_nor_on_the_arguments_of_const
     p = torch.nn.Parameter(torch.ones(3, 3, dtype=torch.float16))
     optimizer = kind([p], {"lr": 0.5}) if issubclass(kind, WithArgument) else kind([p])
     with torch.inference_mode():
-        found = [probe(optimizer) for probe in (weight_copy_keys, compensation_key, proportional, runs_collectives)]
-    assert found == [("master",), "rest", True, False]
+        assert answers(optimizer) == OF_KEEPING
     assert p.eq(1).all()
     assert "master" not in optimizer.state[p]
+
+
+def answers(optimizer):
+    return [probe(optimizer) for probe in (weight_copy_keys, compensation_key, proportional, runs_collectives)]
+
+
+OF_KEEPING = [("master",), "rest", True, False]
+
+
+def halves():
+    return [torch.nn.Parameter(torch.ones(3, 3, dtype=torch.float16))]
+
+
+class Scheduled(Keeping):
+    def __init__(self, params, total_steps):
+        super().__init__(params)
+        self.scheduler = torch.optim.lr_scheduler.LinearLR(self, total_iters=total_steps)
+
+    def step(self, closure=None):
+        super().step()
+        self.scheduler.step()
+
+
+class ScheduledWrapper(torch.optim.Optimizer):
+    def __init__(self, inner, total_steps):
+        super().__init__(inner.param_groups, {})
+        self.inner, self.state = inner, inner.state
+        self.scheduler = torch.optim.lr_scheduler.LinearLR(inner, total_iters=total_steps)
+
+    def step(self, closure=None):
+        self.inner.step()
+        self.scheduler.step()
+
+
+@pytest.mark.parametrize("wraps", [False, True])
+def test_a_scheduler_of_the_optimizer_stands_still_and_the_wrapped_optimizer_or_the_base_class_decides(wraps):
+    optimizer = ScheduledWrapper(Keeping(halves()), 40) if wraps else Scheduled(halves(), 40)
+    rate = optimizer.param_groups[0]["lr"]
+    with pytest.warns(UserWarning, match="Trial steps of Scheduled") as caught:
+        assert answers(optimizer) == OF_KEEPING
+    assert len(caught) == 1
+    assert (optimizer.scheduler.last_epoch, optimizer.param_groups[0]["lr"]) == (0, rate)
+
+
+@pytest.mark.filterwarnings("ignore:Trial steps")
+def test_the_collectives_of_a_wrapped_optimizer_are_detected_although_the_wrapper_cannot_be_probed(alone):
+    assert runs_collectives(ScheduledWrapper(ZeroRedundancyOptimizer(halves(), torch.optim.SGD), 40))
+
+
+@pytest.mark.filterwarnings("ignore:Trial steps")
+@pytest.mark.parametrize("place", ["attribute", "list", "defaults"])
+def test_no_callback_is_called(place):
+    class Reporting(Keeping):
+        def __init__(self, params, report=bool):
+            torch.optim.Optimizer.__init__(self, params, {"lr": 0.1, "report": report if place == "defaults" else None})
+            self.report, self.reports = report if place == "attribute" else None, [report] * (place == "list")
+
+        def step(self, closure=None):
+            super().step()
+            for report in filter(None, [self.report, self.param_groups[0]["report"], *self.reports]):
+                report(self)
+
+    calls = []
+    assert answers(Reporting(halves(), calls.append)) == OF_KEEPING
+    assert not calls
+
+
+def test_a_step_hook_of_all_optimizers_is_not_called(alone):
+    calls = []
+    with register_optimizer_step_post_hook(lambda *arguments: calls.append(arguments)):
+        assert runs_collectives(ZeroRedundancyOptimizer(halves(), torch.optim.SGD))
+        assert answers(torch.optim.ASGD(halves())) == [("ax",), None, True, False]
+        with pytest.warns(UserWarning, match="Trial steps of Counting .* step hook of all optimizers"):
+            assert answers(Counting(halves(), 0.1)) == [(), None, True, False]
+    assert not calls
+
+
+@pytest.mark.filterwarnings("error:Trial steps")
+def test_a_copy_has_its_own_containers_tensors_settings_and_random_numbers():
+    @dataclass
+    class Settings:
+        seen: int = 0
+
+    class Recording(Keeping):
+        def __init__(self, params, settings):
+            super().__init__(params)
+            self.settings, self.weights = settings, params
+            self.history, self.count = {"draws": []}, torch.zeros(())
+
+        def step(self, closure=None):
+            super().step()
+            self.history["draws"].append(random.random() + np.random.rand() + torch.rand(()))  # noqa: NPY002
+            self.settings.seen += 1
+            self.count += 1
+            self.weights[0].grad = None
+
+    def generators():
+        return random.getstate(), np.random.get_state()[2], torch.get_rng_state().tolist()  # noqa: NPY002
+
+    optimizer, before = Recording(weights := halves(), Settings()), generators()
+    weights[0].grad = gradient = torch.ones_like(weights[0])
+    assert answers(optimizer) == OF_KEEPING
+    assert (optimizer.history, optimizer.count, optimizer.settings) == ({"draws": []}, 0, Settings())
+    assert weights[0].grad is gradient
+    assert generators() == before
 
 
 @pytest.mark.filterwarnings("error:Trial steps")
@@ -221,6 +331,14 @@ def test_sparse_and_compiled_steps_can_be_probed():
     p = torch.nn.Parameter(torch.ones(2))
     assert weight_copy_keys(torch.optim.SparseAdam([p])) == ()
     assert not runs_collectives(Compiled([p]))
+
+
+@needs_torchao
+@pytest.mark.filterwarnings("error:Trial steps")
+def test_a_rate_that_is_a_tensor_stays_one_in_the_trial_and_keeps_its_value():
+    optimizer = optimizer_named("AdamW8bit", halves())
+    assert answers(optimizer) == [(), None, False, False]
+    assert optimizer.param_groups[0]["lr"] == pytest.approx(0.01)
 
 
 class Ascending(torch.optim.Optimizer):
