@@ -1,27 +1,41 @@
 """Copies a batch of any type, so that a step that changes one leaves the other as it was."""
 
-from collections.abc import Callable
+from collections import UserDict, deque
 from copy import deepcopy
-from typing import Any, override
+from dataclasses import is_dataclass
+from typing import Any
 
+from numpy import ndarray
 from torch import Tensor
-from torch.overrides import TorchFunctionMode
+from torch.nn import Module
+from torch.utils._pytree import tree_leaves
+from torch.utils.data import Dataset
 
 
 def copy_of[T](batch: T) -> T:
-    """Return a deep copy, in which each tensor has only its own elements and no history."""
-    with _CloningTensors():
-        return deepcopy(batch)
+    """Return a copy of a batch's containers, arrays and tensors, which shares any other object, such as a tokenizer."""
+    copies: dict[int, Any] = {}
+    visited: dict[int, Any] = {}  # it keeps temporary objects alive, so that no id() recurs
+    waiting: list[Any] = [batch]
+    while waiting:
+        if id(part := waiting.pop()) in visited:
+            continue
+        visited[id(part)] = part
+        if type(part) is Tensor:  # deepcopy would copy the whole storage of a view, which may be the data set
+            copies[id(part)] = clone = part.detach().clone().requires_grad_(part.requires_grad)
+            vars(clone).update(vars(part))
+        elif isinstance(part, dict | list | tuple | set | deque):
+            waiting += [*(part.items() if isinstance(part, dict) else part), object.__getstate__(part)]
+        elif _holds_data(part):
+            waiting.append(object.__getstate__(part))
+        else:
+            copies[id(part)] = part
+    return deepcopy(batch, copies)
 
 
-class _CloningTensors(TorchFunctionMode):
-    """Lets ``deepcopy`` clone tensors. It would copy the whole storage of a view, which may be the data set."""
-
-    @override
-    def __torch_function__(self, function: Callable[..., Any], _: Any, args: Any = (), kwargs: Any = None) -> Any:
-        if function is not Tensor.__deepcopy__ or type(args[0]) is not Tensor:
-            return function(*args, **(kwargs or {}))
-        original, memo = args
-        clone = original.detach().clone().requires_grad_(original.requires_grad)
-        vars(clone).update(deepcopy(vars(original), memo))
-        return clone
+def _holds_data(part: Any) -> bool:
+    """Return whether an object is an array or a container, as are those with tensors or with Lightning's ``to``."""
+    if isinstance(part, int | float | str | type | Module | Dataset):
+        return False
+    has_tensors = any(isinstance(each, Tensor | ndarray) for each in tree_leaves(object.__getstate__(part)))
+    return has_tensors or isinstance(part, ndarray | UserDict) or is_dataclass(part) or hasattr(type(part), "to")
