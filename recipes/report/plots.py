@@ -7,7 +7,7 @@ import warnings
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from itertools import cycle
-from math import isfinite
+from math import ceil, isfinite
 from statistics import fmean
 from textwrap import wrap
 from typing import Any
@@ -415,9 +415,10 @@ def _figure(caption: str, plot: Callable[[Axes], None], escaped: Collection[str]
     axes.set_title(literal(_wrapped(fonts.escaped(caption, escaped), _TITLE_LENGTH)), loc="left")
     handles, names = axes.get_legend_handles_labels()
     names = [_wrapped(fonts.escaped(name, escaped), _LEGEND_LENGTH) for name in names]
-    columns = max(1, min(3, 66 // (max(map(_width, names), default=0) + 9)))
+    columns = max(1, min(3, 66 // (max(map(_width, names)) + 9)))
+    columns = ceil(len(names) / ceil(len(names) / columns))  # four names are two and two
     lines = sum(1 + name.count("\n") for name in names)
-    figure.set_figheight(3.6 + 0.24 * -(-lines // columns))  # the legend is below, never on the lines
+    figure.set_figheight(3.6 + 0.24 * ceil(lines / columns))  # the legend is below, never on the lines
     spacing: dict[str, Any] = {"fontsize": 10, "handlelength": 2.8, "columnspacing": 1.2}
     figure.legend(handles, names, loc="outside lower center", ncols=columns, frameon=False, **spacing)
     return figure
