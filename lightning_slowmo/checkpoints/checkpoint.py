@@ -61,7 +61,7 @@ def save(
     rank: int,
     io: Any,
     write_main: Callable[[], None],
-    earlier: Sequence[Path] = (),
+    earlier: Mapping[Path, str] = {},
 ) -> None:
     """Collective: add the shared state to a checkpoint, and write it with the per-worker files.
 
@@ -72,7 +72,7 @@ def save(
         rank: global rank of this process.
         io: Lightning's checkpoint I/O plugin.
         write_main: writes Lightning's file, or does nothing on a rank that has none to write.
-        earlier: the run's earlier checkpoints, whose per-worker files give way on a full disk.
+        earlier: the names of the checkpoints whose per-worker files give way on a full disk, by path.
     """
     add_shared_state(engine, checkpoint, rank, path)
     if rank == 0 and engine._save_worker_state:

@@ -54,9 +54,11 @@ class Cleanup:
     def apply(self, rank: int, processes: int) -> None:
         """Move or remove this process's share of the per-worker files."""
         moved = []  # under a temporary suffix, as the file that one replaces may have to move too
-        for change in self.changes:
+        changes = self.changes + [each for each in self.elsewhere if is_absent(each.old)]  # this node may have a copy
+        for change in changes:
+            share = (0, 1) if change in self.elsewhere else (rank, processes)  # an earlier job may have had other ranks
             with _warning_of_errors():
-                for file in _share(change, rank, processes):
+                for file in _share(change, *share):
                     if change.new is None:
                         file.unlink(missing_ok=True)
                     else:
@@ -70,12 +72,13 @@ class Cleanup:
                 for replaced in file.parent.glob(f"{rank_name}.*{SUFFIX}"):
                     replaced.unlink()
                 move(file, file.with_name(rank_name + SUFFIX))
-        in_use = {self.saving, *(change.new for change in self.changes)}  # other ranks may be about to write there
-        for path in {change.old for change in self.changes} - in_use:
-            _remove_if_empty([Path(worker_folder(path))])
-        for change in self.elsewhere:
-            if change.old not in in_use and is_absent(change.old):  # else this node has the checkpoint itself
-                _remove_from_this_node(change, {path.parent for path in in_use if path})
+        in_use = {self.saving, *(each.new for each in changes if each.new)}  # other ranks may be about to write there
+        for path in {change.old for change in changes} - in_use:
+            folder = Path(worker_folder(path))
+            hidden = () if any(path.parent == other.parent for other in in_use) else folder.parents[:2]
+            for each in (folder, *hidden):
+                with suppress(OSError):  # other ranks still have files there, or have removed the folder
+                    each.rmdir()
 
 
 def _share(change: Change, rank: int, processes: int) -> Iterator[Path]:
@@ -84,22 +87,6 @@ def _share(change: Change, rank: int, processes: int) -> Iterator[Path]:
         number = re.match(r"rank(\d+)", file.name)
         if number and int(number[1]) % processes == rank and name_in(file) == change.name:
             yield file
-
-
-def _remove_from_this_node(change: Change, folders_in_use: set[Path]) -> None:
-    """Remove a checkpoint's files of all ranks, since an earlier job may have had other ranks on this node."""
-    with _warning_of_errors():
-        for file in _share(change, rank=0, processes=1):
-            file.unlink(missing_ok=True)
-    folder = Path(worker_folder(change.old))
-    hidden = () if change.old.parent in folders_in_use else folder.parents[:2]
-    _remove_if_empty([folder, *hidden])
-
-
-def _remove_if_empty(folders: Iterable[Path]) -> None:
-    for folder in folders:
-        with suppress(OSError):  # other ranks still have files there, or have removed the folder
-            folder.rmdir()
 
 
 @contextmanager

@@ -3,12 +3,12 @@
 import errno
 import os
 import shutil
-from collections.abc import Sequence
+from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from lightning_slowmo.checkpoints.search import entries, on_disk, size_of, worker_files_of
+from lightning_slowmo.checkpoints.search import entries, name_of_worker_files, on_disk, size_of, worker_files_of
 
 GROWTH = 1.1
 """The factor by which a main file may be larger than the earlier ones of its run."""
@@ -19,14 +19,14 @@ def tells_of_full_disk(error: str) -> bool:
     return any(os.strerror(number) in error for number in (errno.ENOSPC, errno.EDQUOT))
 
 
-def make_room(path: Any, earlier: Sequence[Path]) -> list[Path]:
+def make_room(path: Any, earlier: Mapping[Path, str]) -> list[Path]:
     """Remove the per-worker files of as few checkpoints as make room for another, and return these checkpoints.
 
     Nothing is removed if that would not be enough, since the run then has to resume from one of them.
 
     Args:
         path: the main file to be written. The checkpoint that it replaces is the first to lose its files.
-        earlier: the run's other checkpoints, the oldest first.
+        earlier: the names of the run's checkpoints by path, the oldest first. Another run may have overwritten one.
     """
     if (file := on_disk(path)) is None or not file.parent.exists():
         return []
@@ -36,7 +36,7 @@ def make_room(path: Any, earlier: Sequence[Path]) -> list[Path]:
     free = shutil.disk_usage(file.parent).free
     chosen = []
     for each in filter(worker_files_of, checkpoints):
-        if free < GROWTH * needed:
+        if free < GROWTH * needed and (each == file or name_of_worker_files(each) == earlier[each]):
             chosen.append(each)
             free += sum(map(size_of, worker_files_of(each)))
     if free < needed:

@@ -70,10 +70,10 @@ class Save:
         path: path of the main file to which this process's per-worker files belong.
         io: Lightning's checkpoint I/O plugin. With an asynchronous one, all three steps run in its thread.
         rank: global rank of this process.
-        earlier: the checkpoints that the run has on this process's disk, the oldest first.
+        earlier: the checkpoints whose per-worker files may give way, as :func:`make_room` takes them.
     """
 
-    def __init__(self, workers: Workers, path: Any, io: Any, rank: int, earlier: Sequence[Path] = ()) -> None:
+    def __init__(self, workers: Workers, path: Any, io: Any, rank: int, earlier: Mapping[Path, str] = {}) -> None:
         self._path, self._io, self._rank, self._processes = str(path), io, rank, workers.processes
         self._earlier = earlier
         self._written: list[str] = []

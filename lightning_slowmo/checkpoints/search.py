@@ -2,7 +2,7 @@
 
 import os
 from collections import deque
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import lru_cache
@@ -138,13 +138,13 @@ def worker_files_of(path: Path) -> list[Path]:
 def cached_name_in(path: Path | str) -> str | None:
     """Return :func:`name_in`, without opening all the unchanged files of a folder at every save."""
     version = _version_of(path)
-    return _name_in_version(str(path), version) if version else None
+    return _read_once(name_in, str(path), version) if version else None
 
 
 def is_export(path: Path) -> bool:
     """Return whether a path is a file of ``torch.save`` without optimizer state, from which no resume is exact."""
     version = _version_of(path)
-    return version is not None and os.path.isfile(path) and _is_export_version(path, version)
+    return version is not None and os.path.isfile(path) and _read_once(lacks_optimizers, str(path), version)
 
 
 def _version_of(path: Path | str) -> Version | None:
@@ -155,11 +155,6 @@ def _version_of(path: Path | str) -> Version | None:
     return status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns
 
 
-@lru_cache(maxsize=2**16)
-def _name_in_version(path: str, version: Version) -> str | None:
-    return name_in(Path(path))
-
-
-@lru_cache(maxsize=2**16)
-def _is_export_version(path: Path, version: Version) -> bool:
-    return lacks_optimizers(path)
+@lru_cache(maxsize=2**17)
+def _read_once(read: Callable[[Path], Any], path: str, version: Version) -> Any:
+    return read(Path(path))

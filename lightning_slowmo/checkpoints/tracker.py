@@ -3,14 +3,16 @@
 Rank 0 decides, because only its disk has the main files. Each rank then moves or removes its own files, in order with
 its asynchronous writes.
 
-A run removes only the files of checkpoints that it has written to rank 0's disk, or that ``ModelCheckpoint`` removes.
-In the following cases the files stay, and one warning gives their size and the command that removes them:
+A job removes only the files that it has written, those of the resumed run in the folders to which it saves, and those
+of checkpoints that ``ModelCheckpoint`` removes. In the following cases the files stay, and one warning gives their size
+and the command that removes them:
 
 * Another run has saved the checkpoint, or an earlier job has saved it after the checkpoint from which this job resumes.
 * The checkpoint was in a folder that only an earlier job saved to, as when a job resumes from ``version_0/`` and saves
   to ``version_1/``. The warning waits until more than six checkpoints have vanished from such folders.
 * More than three checkpoints of earlier jobs vanish between two saves, as when the user archives them.
-* More than three checkpoints leave rank 0's disk together with their per-worker files. The other nodes keep theirs.
+* More than three checkpoints leave rank 0's disk together with their per-worker files, or any does so from a folder
+  that only an earlier job saved to. The other nodes keep theirs.
 
 The rules have these limits:
 
@@ -111,6 +113,7 @@ class CheckpointTracker:
     def __init__(self, kept: int | None) -> None:
         self._kept = kept
         self._saved: dict[Path, _Saved] = {}
+        self._folders: set[Path] = set()  # to which this job saves; a checkpoint may also list those of other runs
         self._vanished: list[str] = []  # their names, the oldest first
         self._removed: list[str] = []  # by Lightning, and not yet broadcast to the other ranks
         self._too_large: set[Path] = set()  # the folders whose search was incomplete at the previous save
@@ -162,9 +165,9 @@ class CheckpointTracker:
         return place(saving)
 
     @property
-    def saved(self) -> list[Path]:
-        """The paths to which this run has saved, the oldest first. Only rank 0 knows them."""
-        return [*self._saved]
+    def saved(self) -> dict[Path, str]:
+        """The names of the run's checkpoints in this job's folders, by path, the oldest first. Only rank 0 has them."""
+        return {path: saved.name for path, saved in self._saved.items() if path.parent in self._folders}
 
     def after_save(self, path: Any, io: Any, name: str) -> None:
         """Look for a main file as soon as it is written: a script may delete it before the next save. Rank 0 only."""
@@ -248,14 +251,14 @@ class CheckpointTracker:
             if found.get(path) or path not in taken
         }
 
-    def _leftovers_in_other_folders(self, own_folders: set[Path]) -> list[Path]:
+    def _leftovers_in_other_folders(self) -> list[Path]:
         """Return the vanished checkpoints in folders to which only earlier jobs have saved, if they have piled up.
 
         Their files stay, because the job that resumes a checkpoint may start another run, such as a fine-tuning.
         """
         absent = {path: saved.name for path, saved in self._saved.items() if is_absent(path)}
         leftovers = []
-        for folder in sorted({path.parent for path in absent} - own_folders):
+        for folder in sorted({path.parent for path in absent} - self._folders):
             names = {path: name for path, name in names_of_worker_files(folder).items() if absent.get(path) == name}
             copies = find_copies(folder, ()) if names else Copies()
             leftovers += [path for path, name in names.items() if name not in copies.names]
@@ -269,20 +272,24 @@ class CheckpointTracker:
             each.look_at(path)
         # Read before the folders are listed, as a write may end meanwhile.
         being_written = {path for path, saved in self._saved.items() if not (saved.seen or saved.inherited)}
-        folders = {saving.parent, *(path.parent for path, saved in self._saved.items() if not saved.inherited)}
-        by_folder = {folder: names_of_worker_files(folder) for folder in sorted(folders)}
+        self._folders = {saving.parent, *(path.parent for path, saved in self._saved.items() if not saved.inherited)}
+        by_folder = {folder: names_of_worker_files(folder) for folder in sorted(self._folders)}
         self._locate_inherited({path: name for names in by_folder.values() for path, name in names.items()})
         cleanup, missing = Cleanup(saving), _Missing()
-        leftovers = self._leftovers_in_other_folders(folders) if self._has_resumed else []
+        leftovers = self._leftovers_in_other_folders() if self._has_resumed else []
         self._has_resumed, self._too_large = False, set()
         for folder, names in by_folder.items():
             leftovers += self._survey(folder, names, being_written, cleanup, missing)
-        for path, saved in self._saved.items():
-            if path not in (saving, *being_written) and is_absent(path) and is_absent(Path(worker_folder(path))):
-                missing.with_folder[path] = saved.name
+        absent = [path for path in self._saved if path not in (saving, *being_written) and is_absent(path)]
+        for path in (path for path in absent if is_absent(Path(worker_folder(path)))):
+            if path.parent in self._folders:
+                missing.with_folder[path] = self._saved[path].name
+            else:  # another node may hold these files for the run that has saved them
+                cleanup.abandoned.append(path)
+                del self._saved[path]
         leftovers += self._give_up_if_many(missing.vanished, only_inherited=True)
         leftovers += self._give_up_if_many(missing.exported, only_inherited=True)
-        cleanup.abandoned = self._give_up_if_many(missing.with_folder, only_inherited=False)
+        cleanup.abandoned += self._give_up_if_many(missing.with_folder, only_inherited=False)
         self._expire(missing, cleanup)
         self._follow([*cleanup.elsewhere, *cleanup.changes])
         return cleanup, leftovers

@@ -86,3 +86,24 @@ def test_earlier_files_stay_if_there_is_room_or_if_they_would_not_make_enough(di
     with nullcontext() if fits else pytest.raises(OSError, match="No space left"):
         save_thrice(disk, disk, "c", lambda main, workers: 2 * (main + workers) if fits else -2 * workers)
     assert with_worker_files(disk.folder) == (["a", "b", "c"] if fits else ["a", "b"])
+
+
+@pytest.mark.filterwarnings("ignore:The per-worker state cannot be written", "ignore:The disk is too full")
+@pytest.mark.parametrize(
+    ("folder", "is_overwritten", "keepers"),
+    [("branch", False, ["a"]), ("first", False, ["b"]), ("first", True, ["a"])],
+    ids=["another folder", "the same folder", "overwritten by another run"],
+)
+def test_the_files_of_a_resumed_run_give_way_only_in_this_jobs_folder(disk, folder, is_overwritten, keepers):
+    first = disk.folder / "first/a.ckpt"
+    fit(lambda save, _: save(first), io=disk, epochs=1)
+
+    def script(save, epoch):
+        if epoch == 1 and is_overwritten:
+            fit(lambda save, _: save(first), io=disk, epochs=2)
+        if epoch == 2:
+            disk.leave(first.stat().st_size // 2)
+        save(disk.folder / folder / f"{'abc'[epoch]}.ckpt")
+
+    fit(script, first, io=disk, epochs=3)
+    assert with_worker_files(disk.folder) == keepers

@@ -159,8 +159,17 @@ def run_jobs(rank, seed, disks):
     return surpluses, resumes
 
 
+def follow_advice(warning, *_):
+    """Run the command of a warning of leftovers, which may name only the temporary folders of earlier jobs."""
+    if command := re.search("rm -rf .*", str(warning)):
+        assert "/run/" not in command[0].replace(os.getcwd(), "")
+        subprocess.run(command[0], shell=True, check=True)
+
+
 def run_draws(rank, seeds, root):
-    warnings.filterwarnings("error", f"{INEXACT}|{LEFTOVERS}")
+    warnings.filterwarnings("error", INEXACT)
+    warnings.filterwarnings("always", LEFTOVERS)
+    warnings.showwarning = follow_advice
     results = []
     for seed in seeds:
         disks = [root / f"{seed}-{node}" for node in ((0, 0) if seed % 3 == 2 else (0, 1))]
@@ -336,3 +345,27 @@ def test_other_nodes_remove_the_files_of_temporary_folders_and_keep_those_of_an_
     assert temporary == (4, 4, [])
     assert files == 7
     assert "and 4 more" in text
+
+
+def branch_on_two_disks(rank, root):
+    """Return this node's files in the first run's folder, which has left rank 0's disk, and the branch's warnings."""
+    (root / str(rank)).mkdir()
+    os.chdir(root / str(rank))
+
+    def fit_in(folder, epochs, resume=None):
+        saving = LambdaCallback(on_train_epoch_end=lambda each, _: each.save_checkpoint(f"{folder}/a.ckpt"))
+        fitting = trainer(2, SlowMoStrategy(keep_vanished_checkpoints=0), max_epochs=epochs, callbacks=saving)
+        fitting.fit(Regression(), data(rank, 4), ckpt_path=resume)
+
+    fit_in("first", 1)
+    if rank == 0:
+        os.rename("first", "archive")
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        fit_in("branch", 3, "archive/a.ckpt")
+    return owners("first"), sum(bool(re.match(LEFTOVERS, str(each.message))) for each in caught)
+
+
+@pytest.mark.processes
+def test_other_nodes_keep_the_files_in_a_folder_that_only_the_resumed_checkpoint_lists(tmp_path):
+    assert run_trainers(2, branch_on_two_disks, tmp_path) == [([], 0), (["a.ckpt"], 1)]
