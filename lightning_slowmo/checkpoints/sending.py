@@ -7,13 +7,14 @@ folder while others still read.
 
 import os
 import socket
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+import sys
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, suppress
 from datetime import timedelta
 from io import BufferedIOBase
 from pathlib import Path
 from tempfile import TemporaryDirectory, gettempdir
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -31,32 +32,8 @@ BAR_DELAY = 2.0
 """The seconds after which a transfer shows a progress bar."""
 
 
-class _Outcome(NamedTuple):
-    """What a rank's step has returned, or why it has failed."""
-
-    value: Any = None
-    problem: str = ""
-
-
-@contextmanager
-def sent_to(ranks: Sequence[int], source: Path, gather: Gather, timeout: timedelta) -> Iterator[Path | None]:
-    """Collective: yield a copy of rank 0's file on some ranks, and None on all others. The copy is removed afterwards.
-
-    Raises:
-        OSError: on all ranks, if one cannot read or write the file.
-    """
-    with ExitStack() as stack:
-        transfer = _Transfer(source, gather, stack)
-        transfer.run(ranks, timeout)
-        yield transfer.copy
-
-
-class _Transfer:
-    """One process's part in sending a file.
-
-    Attributes:
-        copy: where it finds the file afterwards, if it has needed one.
-    """
+class Transfer:
+    """One process's part in sending rank 0's file. Its copy lasts until the stack is closed."""
 
     def __init__(self, source: Path, gather: Gather, stack: ExitStack[Any]) -> None:
         self._source = source
@@ -64,18 +41,20 @@ class _Transfer:
         self._stack = stack
         self._rank = dist.get_rank()
         self._file: BufferedIOBase  # the source, on rank 0
-        self.copy: Path | None = None
+        self._copy: Path  # on the ranks that need one
 
-    def run(self, ranks: Sequence[int], timeout: timedelta) -> None:
-        """Collective: give these ranks a copy."""
+    def run(self, ranks: Sequence[int], timeout: timedelta) -> Path | None:
+        """Collective: return a copy on these ranks, and None on the others. An OSError is raised on all ranks."""
         size = self._together(self._open_source, [0])[0]
         folders = self._together(self._make_folder, ranks)
         earlier = [folders[rank] for rank in ranks if rank < self._rank]
         is_linked = self._together(self._link, ranks, earlier)
+        self._together(self._detach, ranks if sys.platform == "linux" else [])
         receivers = [rank for rank in ranks if not is_linked[rank]]
         hosts = "1 host that lacks" if len(receivers) == 1 else f"{len(receivers)} hosts that lack"
         rank_zero_info(f"Sending the checkpoint {self._source} ({size / 1e6:.1f} MB) to {hosts} it.")
         self._send(size, receivers, timeout)
+        return self._copy if self._rank in ranks else None
 
     def _open_source(self) -> int:
         self._file = self._stack.enter_context(self._source.open("rb"))
@@ -83,20 +62,25 @@ class _Transfer:
 
     def _make_folder(self) -> str:
         folder = Path(self._stack.enter_context(TemporaryDirectory(prefix="slowmo-", ignore_cleanup_errors=True)))
-        self.copy = folder / self._source.name  # a plugin may go by the suffix
-        self.copy.touch()
+        self._copy = folder / self._source.name  # a plugin may go by the suffix
+        self._copy.touch()
         return folder.name
 
     def _link(self, folders: Sequence[str]) -> bool:
         """Share the file in the first of these folders that is on this disk; return whether there is one."""
-        assert self.copy
         for folder in folders:
             with suppress(OSError):
-                link = self.copy.with_name(f"{self.copy.name}.link")
-                link.hardlink_to(Path(gettempdir(), folder, self.copy.name))
-                link.replace(self.copy)
+                link = self._copy.with_name(f"{self._copy.name}.link")
+                link.hardlink_to(Path(gettempdir(), folder, self._copy.name))
+                link.replace(self._copy)
                 return True
         return False
+
+    def _detach(self) -> None:
+        """Replace the empty copy by a link to its open file, whose space is freed even if the process is killed."""
+        file = self._stack.enter_context(self._copy.open("rb"))
+        self._copy.unlink()
+        self._copy.symlink_to(Path("/proc/self/fd").resolve() / str(file.fileno()))
 
     def _send(self, size: int, receivers: Sequence[int], timeout: timedelta) -> None:
         """Collective: broadcast the file over gloo, part by part."""
@@ -122,19 +106,19 @@ class _Transfer:
             raise OSError("it has changed meanwhile")
 
     def _write(self, part: torch.Tensor) -> None:
-        assert self.copy
-        with self.copy.open("ab") as file:
+        with self._copy.open("ab") as file:
             file.write(part.numpy().data)
 
     def _together(self, step: Callable[..., Any], ranks: Sequence[int], *arguments: Any) -> list[Any]:
         """Collective: run a step on some ranks, and return each rank's result, or raise the first error on all."""
         try:
-            own = _Outcome(step(*arguments) if self._rank in ranks else None)
+            own = step(*arguments) if self._rank in ranks else None
         except OSError as error:
             fix = "Copy it there, or set TMPDIR there to a disk with room for it." if self._rank else "Try again."
             action = "store" if self._rank else "read"
-            own = _Outcome(problem=f"rank {self._rank} on {socket.gethostname()} cannot {action} it ({error}). {fix}")
-        outcomes: list[_Outcome] = self._gather(own)
-        if problems := [outcome.problem for outcome in outcomes if outcome.problem]:
-            raise OSError(f"The checkpoint {self._source} cannot be sent to the other hosts: {problems[0]}")
-        return [outcome.value for outcome in outcomes]
+            problem = f"rank {self._rank} on {socket.gethostname()} cannot {action} it ({error})"
+            own = OSError(f"The checkpoint {self._source} cannot be sent to the other hosts: {problem}. {fix}")
+        outcomes = self._gather(own)
+        if errors := [outcome for outcome in outcomes if isinstance(outcome, OSError)]:
+            raise errors[0]
+        return outcomes

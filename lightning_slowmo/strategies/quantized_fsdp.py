@@ -140,6 +140,7 @@ class QuantizedShardedMixin(
         """Join the process group, and build the device mesh."""
         with self._connecting():
             self._setup_distributed()
+        self._require_hpc_file_on_all()
         self._whole_mesh = self._build_mesh(default_workers=self.num_nodes)
         self.lightning_module._device_mesh = self.device_mesh
 
@@ -298,7 +299,7 @@ class QuantizedModelParallelFabricStrategy(
         self, path: Any, state: Any = None, strict: bool = True, weights_only: bool | None = None
     ) -> dict[str, Any]:
         """Load as ModelParallelStrategy does, with ``weights_only`` for all parts of a folder."""
-        with located_by(self, path, io=None) as located:
+        with located_by(self, self.broadcast(path), io=None, keeps_own=True, settings={}) as located:
             path = finish_save(_mounted(located.received or located.path))
             with reading_folders(weights_only), sending_only_differences(), keeping_own_path(self):
                 return super().load_checkpoint(path, state, strict, weights_only_by_default(weights_only))

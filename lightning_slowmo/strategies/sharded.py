@@ -186,6 +186,7 @@ class ShardedMixin(WorkerMesh, LoadsAfterSetup, EngineStrategy, typed_bases.Mode
         """Join the process group, and build the device mesh."""
         with self._connecting():
             self._setup_distributed()
+        self._require_hpc_file_on_all()
         self._build_mesh(default_workers=1 if self.elastic else self.num_nodes)
         self.lightning_module._device_mesh = self.device_mesh
         self._writers = new_group(None, self.sync_timeout, range(self.device_mesh.size()))  # of checkpoints: worker 0

@@ -139,6 +139,7 @@ class SlowMoMixin(EngineStrategy, typed_bases.DDPStrategy):
         """Join the process group."""
         with self._connecting():
             super().setup_environment()
+        self._require_hpc_file_on_all()
 
     @override
     @sending_only_differences()  # before an evaluation, and within a worker

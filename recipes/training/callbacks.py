@@ -282,11 +282,11 @@ class TransientProgressBar(TQDMProgressBar):
 
 
 class CheckResume(L.Callback):
-    """Stops a run in which only some ranks resume, because the nodes see different contents of the run's folder.
+    """Stops a run in which only some ranks have the checkpoint, from which each reads settings before the fit.
 
     Args:
         folder: the run's folder, for the error message.
-        resumes: whether this rank resumes from a checkpoint.
+        resumes: whether this rank resumes from a checkpoint on its disk.
     """
 
     def __init__(self, folder: str, resumes: bool) -> None:
@@ -303,7 +303,7 @@ class CheckResume(L.Callback):
         decisions = from_all_ranks(self.resumes)
         if len(set(decisions)) > 1:
             raise RuntimeError(
-                f"Rank {decisions.index(True)} found a checkpoint to resume from in {self.folder}, but rank "
-                f"{decisions.index(False)} did not. Use a folder that all nodes share, or copy it to every node, "
-                "and give every node the same data."
+                f"Rank {decisions.index(True)} found a checkpoint to resume from, but rank {decisions.index(False)} "
+                f"did not. Put {self.folder} and any ckpt_path on a disk that all nodes share, or copy them to every "
+                "node, and give every node the same data."
             )

@@ -45,7 +45,7 @@ def make_trainer(
     if not first(Progress):
         callbacks.insert(0, Progress())
     callbacks = [
-        CheckResume(folder, resumes=bool(start.ckpt_path)),
+        CheckResume(folder, resumes=bool(start.ckpt_path and Path(start.ckpt_path).exists())),
         TrackCheckpoints(folder, config.get("weights_only", True)),  # before Progress, which then does not time it
         EpochLoss(),  # before a progress bar, which starts to sync the epoch's metrics on rank 0 alone
         *callbacks,

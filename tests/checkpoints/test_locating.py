@@ -2,6 +2,7 @@
 
 import os
 import shutil
+import signal
 import sys
 import tempfile
 import warnings
@@ -14,6 +15,7 @@ import torch
 import torch.distributed as dist
 from lightning.fabric import Fabric
 from lightning.pytorch.callbacks import ModelCheckpoint
+from lightning.pytorch.cli import LightningCLI
 from torch.distributed.fsdp import fully_shard
 from torch.serialization import get_crc32_options, set_crc32_options
 
@@ -44,8 +46,8 @@ def enter_host(rank, top):
 
 def observed(function):
     """Return a function's result or its error, and the bytes of checkpoints that this rank has received."""
-    original = sending._Transfer._write
-    with patch.object(sending._Transfer, "_write", autospec=True, side_effect=original) as write:
+    original = sending.Transfer._write
+    with patch.object(sending.Transfer, "_write", autospec=True, side_effect=original) as write:
         try:
             result = function()
         except Exception as error:
@@ -120,7 +122,6 @@ def resume_on_hosts(rank, top, name):
     found["last"] = observed(partial(weights, "killed", 2, "last"))
 
     found["fabric whole"] = fit_fabric(rank, name, 2, save=f"{DISK}/fabric/a.ckpt")
-    copy_to_second_host(rank, top, "run/last.ckpt", "fabric/a.ckpt")
     found["fabric"] = observed(partial(fit_fabric, rank, name, 2, resume=f"{DISK}/fabric/a.ckpt"))
     dist.barrier()
     return found | {"leftovers": [*Path(tempfile.gettempdir()).glob("slowmo-*")]}
@@ -168,36 +169,156 @@ class RunsCode:
         return os.mkdir, ("has run",)
 
 
-def load_with_fabric(rank, top):
+def load_with_fabric(rank, top, name):
     enter_host(rank, top)
-    fabric = Fabric(accelerator="cpu", devices=len(HOSTS), strategy="quantized")
+    fabric = Fabric(accelerator="cpu", devices=len(HOSTS), strategy=name)
     fabric.launch()
-    torch.save({"rank": rank}, f"rank{rank}.pt")
-    found = {"own": observed(partial(fabric.load, f"{DISK}/rank{rank}.pt"))}
+    model = {"model": (module := Regression()).state_dict()}
+
+    def position(path, load=fabric.load):
+        load(path, state := {"model": module, "position": None})
+        return state["position"]
+
+    torch.save(model | {"position": rank}, f"rank{rank}.pt")
     if rank < 2:
-        torch.save({"host": rank}, "data.pt")
-    fabric.barrier()
-    found["of the host"] = observed(partial(fabric.load, f"{DISK}/data.pt"))
+        torch.save(model | {"position": HOSTS[rank]}, "host.pt")
+    found = {}
     if rank == 0:
-        torch.save({"code": RunsCode()}, "unsafe.pt")
-        torch.save((module := Regression()).state_dict(), "raw.pt")
-        fabric.load_raw("raw.pt", module)  # on one rank, as under DDP
+        os.mkdir("shard0")
+        torch.save(model | {"position": 0}, "shard0/data.pt")
+        torch.save(model | {"position": RunsCode()}, "unsafe.pt")
+        torch.save(module.state_dict(), "raw.pt")
+        fabric.load_raw("raw.pt", module)
+        found["alone"] = fabric.strategy.load_checkpoint("host.pt")["position"]
+        found["alone"] += position("host.pt", fabric.strategy.load_checkpoint)
+    fabric.barrier()
+    found["own"] = observed(partial(position, f"{DISK}/rank{rank}.pt"))
+    found["data"] = observed(lambda: fabric.load(f"{DISK}/host.pt")["position"])
+    found["missing data"] = observed(lambda: fabric.load(f"{DISK}/shard0/data.pt")["position"])
+    if rank:
+        fabric.barrier()  # that of rank 0's load
+    found["missing shard"] = observed(partial(position, f"{DISK}/shard{rank}/data.pt"))
+    found["of the host"] = observed(partial(position, f"{DISK}/host.pt"))
     with torch.inference_mode():
-        found["unsafe"] = observed(partial(fabric.load, f"{DISK}/unsafe.pt"))
+        found["unsafe"] = observed(partial(position, f"{DISK}/unsafe.pt"))
     found["has run"] = os.path.exists("has run")
     tempfile.tempdir = str(top / "absent")
-    return found | {"no room": observed(partial(fabric.load, f"{DISK}/raw.pt"))}
+    return found | {"no room": observed(partial(position, f"{DISK}/shard0/data.pt"))}
+
+
+@pytest.fixture(scope="module", params=["slowmo", "quantized"])
+def loads(request, tmp_path_factory):
+    return run_trainers(len(HOSTS), load_with_fabric, tmp_path_factory.mktemp("loads"), request.param)
 
 
 @pytest.mark.processes
-def test_fabric_reads_files_of_single_ranks_and_what_arrives_safely_and_fails_on_all(tmp_path):
-    for rank, found in enumerate(run_trainers(len(HOSTS), load_with_fabric, tmp_path)):
-        assert found["own"] == ({"rank": rank}, 0)
-        assert found["of the host"] == ({"host": HOSTS[rank]}, 0)
+def test_one_rank_may_load_through_fabrics_strategy(loads):
+    assert loads[0]["alone"] == 0
+
+
+@pytest.mark.processes
+def test_fabric_never_gives_a_rank_the_data_of_rank_0(loads):
+    for rank, found in enumerate(loads):
+        assert found["own"] == (rank, 0)
+        assert found["data"] == (HOSTS[rank], 0)
+        assert str(found["missing data"][0]).startswith("FileNotFoundError" if rank else "0")
+        assert f"no file at its own path, {DISK}/shard1/data.pt. Copy the file" in found["missing shard"][0]
+        assert f"Rank 1 lacks the checkpoint {DISK}/host.pt of rank 0, and has another file" in found["of the host"][0]
+
+
+@pytest.mark.processes
+def test_fabric_reads_what_arrives_safely_and_fails_on_all_ranks_without_room(loads):
+    for found in loads:
         assert "Weights only load failed" in found["unsafe"][0]
         assert not found["has run"]
-        assert f"{DISK}/raw.pt cannot be sent to the other hosts: rank 1" in found["no room"][0]
+        assert f"{DISK}/shard0/data.pt cannot be sent to the other hosts: rank 1" in found["no room"][0]
         assert "TMPDIR" in found["no room"][0]
+
+
+def die_in_a_transfer(rank, top):
+    enter_host(rank, top)
+    fabric = Fabric(accelerator="cpu", devices=len(HOSTS), strategy="quantized")
+    fabric.launch()
+    write, state = sending.Transfer._write, {"model": Regression(hidden=1000)}
+
+    def write_and_die(*arguments):
+        write(*arguments)
+        (top / "has written").touch()
+        os.kill(os.getpid(), signal.SIGTERM)
+
+    fabric.save("a.ckpt", state)
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    with patch.object(sending.Transfer, "_write", write_and_die):
+        fabric.load(f"{DISK}/a.ckpt", state)
+
+
+@pytest.mark.processes
+def test_a_rank_that_is_terminated_in_a_transfer_leaves_no_part_of_the_file(tmp_path):
+    run_trainers(len(HOSTS), die_in_a_transfer, tmp_path, expect_failure=True)
+    assert (tmp_path / "has written").exists()
+    assert not [file for file in tmp_path.glob("tmp1/slowmo-*/*") if file.is_file()]
+
+
+class Configured(Regression):
+    def __init__(self, rate: float = 0.05, folder: str = "data/default"):
+        super().__init__(lr=rate)
+        self.save_hyperparameters()
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), self.hparams.rate)
+
+    def train_dataloader(self):
+        return data(0, 4)
+
+
+def resume_with_cli(rank, top):
+    enter_host(rank, top)
+    sys.argv[1:] = []
+
+    def rate(*words):
+        quiet = dict.fromkeys(("logger", "enable_checkpointing", "enable_progress_bar", "enable_model_summary"), False)
+        defaults = quiet | {"accelerator": "cpu", "devices": 2, "strategy": "quantized", "max_epochs": 1}
+        cli = LightningCLI(Configured, args=["fit", *words], trainer_defaults=defaults, save_config_callback=None)
+        cli.trainer.save_checkpoint("a.ckpt")
+        return cli.model.hparams.rate
+
+    rate("--model.rate=0.2", "--model.folder=data/host0")
+    folder = f"--model.folder=data/host{rank}"
+    commands = [folder], ["--model.rate=0.1", folder], ["--model.rate=0.2"], ["--model.rate=0.2", folder]
+    return [observed(partial(rate, f"--ckpt_path={DISK}/a.ckpt", *words))[0] for words in commands]
+
+
+@pytest.mark.processes
+def test_lightning_cli_gets_the_file_only_if_the_hosts_differ_in_nothing_but_the_paths_that_they_pass(tmp_path):
+    for *errors, rate in run_trainers(2, resume_with_cli, tmp_path):
+        for error, name in zip(errors, ("rate", "rate", "folder"), strict=True):
+            assert f"has built its model with another {name}. Copy the file" in error
+        assert rate == 0.2
+
+
+def resume_hpc(rank, top, name, holder):
+    enter_host(rank, top)
+
+    def fit_from(path):
+        module = Sharded() if name.endswith("fsdp") else Regression()
+        trainer(2, name, max_epochs=1, default_root_dir=DISK).fit(module, data(rank, 4), ckpt_path=path)
+
+    (file := Path("hpc_ckpt_1.ckpt" if rank == holder else "other")).touch()
+    on_one = observed(partial(fit_from, "hpc"))[0]
+    file.unlink()
+    on_none = observed(partial(fit_from, "hpc"))[0]
+    fit_from(None)  # as a script does that catches the error at its first start
+    return on_none, on_one
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize(
+    ("name", "holder"), [("slowmo", 0), ("quantized", 0), ("slowmo_fsdp", 1), ("quantized_fsdp", 0)]
+)
+def test_all_ranks_end_if_only_some_find_an_hpc_checkpoint(name, holder, tmp_path):
+    for on_none, on_one in run_trainers(2, resume_hpc, tmp_path, name, holder):
+        assert on_none.startswith('ValueError: `.fit(ckpt_path="hpc")` is set but no HPC checkpoint was found')
+        assert f'Rank {1 - holder} has no "hpc" checkpoint. Copy the file' in on_one
 
 
 class Sharded(Regression):

@@ -83,7 +83,7 @@ def test_resuming_from_weights_only_points_to_the_evaluation_command(tmp_path):
         train_here(tmp_path / "b", f"ckpt_path={tmp_path}/a/checkpoints/weights.ckpt")
 
 
-def _resume_on_rank_0_only(rank: int, runs: dict[str, dict]) -> str:
+def _resume_on_rank_0_only(rank: int, runs: dict[str, dict], is_given: bool) -> str:
     (config,) = runs.values()
     train(rank, runs)
     folder = Path(config["run"]["folder"])
@@ -91,6 +91,8 @@ def _resume_on_rank_0_only(rank: int, runs: dict[str, dict]) -> str:
         (folder / "result.json").unlink()
     else:  # as on a node with a disk of its own
         config["run"]["folder"] = str(folder / "other_node")
+    if is_given:
+        config["ckpt_path"] = f"{config['run']['folder']}/checkpoints/last.ckpt"
     with pytest.raises(RuntimeError) as error:
         job.run(OmegaConf.create(config))
     return str(error.value)
@@ -98,9 +100,10 @@ def _resume_on_rank_0_only(rank: int, runs: dict[str, dict]) -> str:
 
 @pytest.mark.slow
 @pytest.mark.processes
-def test_all_ranks_stop_if_only_some_find_a_checkpoint(tmp_path):
+@pytest.mark.parametrize("is_given", [False, True], ids=["found", "given"])
+def test_all_ranks_stop_if_only_some_find_a_checkpoint(is_given, tmp_path):
     runs = composed({tmp_path: ["callbacks=checkpoint", "trainer.max_epochs=1", "trainer.limit_train_batches=2"]})
-    for message in run_trainers(2, _resume_on_rank_0_only, runs):
+    for message in run_trainers(2, _resume_on_rank_0_only, runs, is_given):
         assert "Rank 0 found a checkpoint to resume from" in message
 
 
