@@ -39,7 +39,7 @@ PLANNED = {
 NO_PROGRAMS = "`make gpu`'s test trainings over NCCL have not run on any GPU."
 
 OF_SUMMARIES = (
-    "These rows are not from `make gpu`, but from an earlier script with the same method, which is not in the "
+    "These rows are from an earlier script with `make gpu`'s method, which is not in the "
     "repository. Each cell is a single timing, taken after a profiler had run, so the host's share is an upper bound. "
     "`ddp` ran as a Python hook, and the peaks in the rows below PowerSGD may be 1 GB too high."
 )

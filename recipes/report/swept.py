@@ -16,6 +16,9 @@ from recipes.report.runs import EVERY_STEP, Group, Problem
 MOST_SERIES = 15
 """Number of entries in a legend above which each strategy's rows are one series of points."""
 
+FEWEST_MIXED = 3
+"""Number of values from which a number has a plot although other overrides change with it, outside of a search."""
+
 MOST_BASELINES = 3
 """Number of horizontal lines in a plot."""
 
@@ -58,7 +61,7 @@ def sweeps(problem: Problem) -> dict[str, Sweep]:
         numbers = {group: value for group, value in values.items() if isinstance(value, float)}
         lines = _lines(key, numbers)
         on_lines = {group for line in lines for group in line}
-        varied = on_lines | _varied(values if is_search else numbers)
+        varied = on_lines | (_varied(values, by_stem(values).values(), 2) if is_search else _swept(key, numbers))
         if not varied:
             continue
         baselines = _baselines(problem, varied)
@@ -97,10 +100,18 @@ def _plotted(key: str, value: Any) -> float | str | None:
     return number if math.isfinite(number) else str(value)
 
 
-def _varied(values: Mapping[Group, Any]) -> set[Group]:
-    """Return the rows of the experiments or strategies that have more than one value."""
-    namesakes = by_stem(values).values()
-    return {group for groups in namesakes if len({values[each] for each in groups}) > 1 for group in groups}
+def _varied(values: Mapping[Group, Any], sets: Iterable[Sequence[Group]], fewest: int) -> set[Group]:
+    """Return the rows of those sets that have at least some number of values."""
+    return {group for groups in sets if len({values[each] for each in groups}) >= fewest for group in groups}
+
+
+def _swept(key: str, numbers: Mapping[Group, float]) -> set[Group]:
+    """Return the rows whose commands differ only in a number, and those of experiments with many values of it."""
+    commands = defaultdict(list)
+    for group in numbers:
+        overrides = tuple(each for each in group.changed if Setting.parse(each).key != key)
+        commands[stem(group), overrides, *(group._value(other) for other in NUMBERS if other != key)].append(group)
+    return _varied(numbers, commands.values(), 2) | _varied(numbers, by_stem(numbers).values(), FEWEST_MIXED)
 
 
 def _lines(key: str, numbers: Mapping[Group, float]) -> dict[tuple[Group, ...], dict[str, Any]]:

@@ -148,6 +148,12 @@ def test_a_setting_that_copies_the_swept_number_does_not_break_its_line():
     assert swept.sweeps(Problem(tuple(groups)))["trainer.workers"].lines == {"slowmo": tuple(groups)}
 
 
+def test_two_rows_are_a_sweep_only_if_one_override_tells_them_apart():
+    rows = [row({"optimizer.lr": n, "data.batch_size": 8 * n}) for n in (1, 2)]
+    derived = [row(group.settings, edited=["optimizer.lr"]) for group in rows]
+    assert [[*swept.sweeps(Problem(tuple(each)))] for each in (rows, derived)] == [[], ["data.batch_size"]]
+
+
 def test_a_pdf_has_no_title(monkeypatch):
     titles, save = {}, Figure.savefig
 
