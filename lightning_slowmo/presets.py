@@ -28,7 +28,7 @@ from lightning_slowmo.runtime.settings import as_preset, overridden
 
 _DPSGD = Gossip("ring", push_sum=False, order="combine_while_adapt")
 
-_CHOCO = SQuARM(sync_every=1, compressor=SignTopK(1.0))
+_CHOCO = SQuARM(sync_every=1, compressor=SignTopK(1.0), trigger=Threshold())
 
 PRESETS: dict[str, Algorithm] = {
     "allreduce": AllReduce(),
@@ -55,7 +55,7 @@ PRESETS: dict[str, Algorithm] = {
     "qprsgd_gossip": QPRSGD(transport="gossip"),
     "choco_sgd": _CHOCO,
     "sparq_sgd": replace(_CHOCO, sync_every=2, trigger=Threshold(initial=2.0, growth=1.0, every=100)),
-    "squarm_sgd": replace(_CHOCO, sync_every=2, trigger=Threshold(initial=2.5, growth=1.5, every=100)),
+    "squarm_sgd": SQuARM(),
     "apmsqueeze": APMSqueeze(),
     "sketched_sgd": SketchedSGD(),
     "sensed_sgd": SensedSGD(),

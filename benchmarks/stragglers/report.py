@@ -26,7 +26,8 @@ SIZES = 4, 8, 16, 32, 64, 128, 256
 
 COMPUTED_STEPS, COMPUTED_SEEDS = 1200, 3
 
-SPARSE_SQUARM, SPARSE_CHOCO = "SQuARM(trigger=Threshold(2.5, 1.5, 100))", "SQuARM(sync_every=1)"
+SPARSE_SQUARM = "SQuARM(sync_every=5, compressor=SignTopK(0.01))"
+SPARSE_CHOCO = "SQuARM(sync_every=1, compressor=SignTopK(0.01), trigger=Threshold())"
 """SQuARM-SGD and CHOCO-SGD with the signs of the top 1 %."""
 
 LABELS = {SPARSE_SQUARM: "SQuARM, top 1 %", SPARSE_CHOCO: "CHOCO, top 1 %"}

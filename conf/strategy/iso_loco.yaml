@@ -12,6 +12,7 @@ algorithm:
   outer_optimizer: null
   overlap: 0  # steps during which an all-reduce is in flight
   fragments: 1
+  error_feedback: null  # with a compressor: on, unless that would diverge
   divided: true  # shard the outer step: each worker orthogonalizes only the matrices that it reduces
   as_far: true  # rescale each row to the norm of the workers' updates of that row
   sgd_share: auto  # learning-rate multiplier for inner SGD: a half, and more with few workers

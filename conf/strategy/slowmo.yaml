@@ -15,3 +15,4 @@ algorithm:
   compressor: null
   overlap: 0  # steps during which an all-reduce is in flight
   fragments: 1
+  error_feedback: null  # with a compressor: on, unless that would diverge

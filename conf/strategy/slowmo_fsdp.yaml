@@ -27,3 +27,4 @@ algorithm:
   compressor: null
   overlap: 0
   fragments: 1
+  error_feedback: null  # with a compressor: on, unless that would diverge

@@ -1,9 +1,10 @@
-"""Gradient all-reduce, as in DDP: an algorithm of its own, and the first phase of post-local SGD."""
+"""Gradient averaging at every step: exact as in DDP, which is also post-local SGD's first phase, or compressed."""
 
 import math
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import chain
+from typing import NamedTuple, override
 from zlib import crc32
 
 import torch
@@ -15,7 +16,11 @@ from lightning_slowmo.communication.buckets import Bucket, as_one_group, bucket_
 from lightning_slowmo.communication.checksums import launch_finite_check
 from lightning_slowmo.communication.connections import SKIP_IDIOM
 from lightning_slowmo.communication.workers import SyncError, Workers
+from lightning_slowmo.compression import Compressor, check_compressor
+from lightning_slowmo.costs.model import EXCHANGES
+from lightning_slowmo.runtime.all_reduce.compressed import bucket_generator
 from lightning_slowmo.runtime.base import Algorithm, Runtime
+from lightning_slowmo.runtime.error_feedback import check_error_feedback, require_convergence
 from lightning_slowmo.runtime.schedules import PostLocal
 
 NO_STEP = -1
@@ -85,13 +90,47 @@ def average_gradients(workers: Workers, optimizer: Optimizer) -> None:
 
 @dataclass(frozen=True)
 class AllReduce(Algorithm):
-    """All-reduce the gradients after every backward pass, as DDP does, but without overlapping the two."""
+    """All-reduce the gradients after every backward pass, as DDP does, but without overlapping the two.
+
+    With a compressor C, this is QSGD, EF-signSGD or top-k SGD under any optimizer. With g_i the gradient of worker i,
+    and e_i a residual that stays zero without error feedback::
+
+        (1)  q_i = C(g_i + e_i)
+        (2)  e_i = g_i + e_i - q_i
+        (3)  g = mean_i q_i
+
+    Args:
+        compressor: compressor of the gradients, for research. Each worker sends its message to all others, in an
+            all-gather. A single worker compresses too.
+        error_feedback: whether a worker adds its compression error to its next gradient. None does so with a biased
+            compressor only.
+
+    Raises:
+        ValueError: if an argument is invalid. :meth:`bind` raises it if error feedback would diverge.
+    """
 
     elementwise = True
 
+    compressor: Compressor | None = None
+    error_feedback: bool | None = None
+
+    def __post_init__(self) -> None:
+        if self.compressor is not None:
+            check_compressor(self.compressor)
+        check_error_feedback(self.error_feedback)
+
+    def messages(self, workers: int) -> tuple[float, float]:
+        """Return the message counts of an all-reduce, or with a compressor those of an all-gather."""
+        return EXCHANGES["all-gather" if self.compressor else "all-reduce"](workers)
+
     def bind(self, optimizer: Optimizer, workers: Workers) -> Runtime:
         """Create the runtime for one optimizer."""
-        return AveragedGradients(optimizer, workers)
+        if self.compressor is None:
+            return AveragedGradients(optimizer, workers)
+        error_feedback = not self.compressor.unbiased if self.error_feedback is None else self.error_feedback
+        if error_feedback:
+            require_convergence(self.compressor, optimizer)
+        return CompressedGradients(optimizer, workers, self.compressor, error_feedback)
 
 
 class GradientExchange(Runtime):
@@ -154,6 +193,77 @@ class AveragedGradients(GradientExchange):
     def sync(self) -> None:
         """Start the next period; the parameters are already identical."""
         self.steps_since_sync = 0
+
+
+def all_gather_mean(
+    workers: Workers, compressor: Compressor, x: Tensor, segments: Sequence[int], generator: torch.Generator
+) -> Tensor:
+    """Collective: return the mean of the workers' compressed vectors, and leave in ``x`` what its message lacks."""
+    total = torch.zeros_like(x)
+    for rank, message in enumerate(wait_for(workers.all_gather(compressor.compress(x, segments, generator)))):  # (1)
+        total.add_(q := compressor.decompress(message, segments, x.dtype))
+        if rank == workers.rank:
+            x.sub_(q)  # (2)
+    return total.div_(workers.size)  # (3)
+
+
+class Staged(NamedTuple):
+    """A parameter's new residual, with the gradient that the exchange has written and that tensor's version."""
+
+    residual: Tensor
+    gradient: Tensor
+    version: int
+
+
+class CompressedGradients(AveragedGradients):
+    """Runtime of ``AllReduce`` with a compressor; ``state[p]["error"]`` is e_i, without a gradient scaler's factor.
+
+    New residuals are staged until the optimizer steps, because a loop may discard gradients that were exchanged.
+    """
+
+    offloadable_keys = ("error",)
+    counters = (*AveragedGradients.counters, "exchanges")
+
+    def __init__(self, optimizer: Optimizer, workers: Workers, compressor: Compressor, error_feedback: bool) -> None:
+        super().__init__(optimizer, workers)
+        self.compressor, self.error_feedback, self.exchanges = compressor, error_feedback, 0
+        self._staged: dict[Tensor, Staged] = {}
+
+    @override
+    def after_backward(self) -> None:
+        """Replace the gradients by the mean of the workers' compressed ones."""
+        workers, buckets = self.workers, self.gradient_buckets()
+        gradients, earlier, self._staged = [g for bucket in buckets for g in bucket.tensors], self._staged, {}
+        is_finite = torch.tensor([wait_for(launch_finite_check(gradients))], dtype=torch.float64)
+        if not wait_for(workers.gather_numbers(is_finite)).all():
+            super().after_backward()  # the exact mean is not finite on any worker, so all scalers skip the step
+            return
+        residuals: dict[Tensor, Tensor] = {}
+        for bucket in buckets:
+            x = workers.weigh(bucket.read().div_(self.loss_scale))
+            if self.error_feedback:
+                bucket.of([self._residual(p, earlier) for p in bucket.parameters]).add_to(x)
+                residuals.update(zip(bucket.parameters, bucket.pieces(x), strict=True))
+            generator = bucket_generator(0, self, bucket, self.exchanges)
+            bucket.write(all_gather_mean(workers, self.compressor, x, bucket.sizes, generator).mul_(self.loss_scale))
+        self.exchanges += 1
+        if residuals and wait_for(launch_finite_check(gradients)):  # a message may have overflowed
+            self._staged = {p: Staged(e, p.grad, p.grad._version) for p, e in residuals.items() if p.grad is not None}
+
+    def _residual(self, p: Tensor, earlier: Mapping[Tensor, Staged]) -> Tensor:
+        """Return e_i: the staged one if a backward pass has added to its gradient, and nothing has zeroed that."""
+        staged = earlier.get(p)
+        if staged and p.grad is staged.gradient and staged.gradient._version <= staged.version + 1:
+            return staged.residual
+        return self.slow_state(p, "error", torch.zeros_like)
+
+    @override
+    def after_step(self) -> None:
+        """Count an optimizer step, and keep its residuals."""
+        super().after_step()
+        for p, staged in self._staged.items():
+            self.slow_state(p, "error", torch.zeros_like).copy_(staged.residual)
+        self._staged = {}
 
 
 def bind(

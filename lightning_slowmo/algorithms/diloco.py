@@ -1,6 +1,6 @@
 """DiLoCo: an outer loop with Nesterov momentum, or with any outer optimizer."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
@@ -9,8 +9,9 @@ from torch.optim import SGD, Optimizer
 from lightning_slowmo.checks import check_rate
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.compression import Compressor, check_compressor
-from lightning_slowmo.runtime.all_reduce.compressed import CompressedMean
+from lightning_slowmo.runtime.all_reduce.compressed import two_shot_mean
 from lightning_slowmo.runtime.base import Algorithm, Runtime
+from lightning_slowmo.runtime.error_feedback import check_error_feedback
 from lightning_slowmo.runtime.outer_loop import OuterLoop, OuterOptimizer
 from lightning_slowmo.runtime.schedules import (
     Ramp,
@@ -39,14 +40,16 @@ class DiLoCo(Algorithm):
             this package's warm-up, which reaches the paper's 0.9 after 100 syncs.
         outer_optimizer: another outer optimizer: a callable that takes parameters, for example
             ``functools.partial(torch.optim.Adam, lr=1e-3)``. ``outer_lr`` and ``outer_momentum`` then do not apply.
-        compressor: compressor of the pseudo-gradients, used with error feedback; None sends them uncompressed.
+        compressor: compressor of the pseudo-gradients; None sends them uncompressed.
         overlap: number of steps that overlap with the all-reduce, as for :class:`LocalSGD`.
         fragments: number of parameter fragments that sync in turn, as in Streaming DiLoCo. None derives it from the
             schedule: with stages of 6 and 24 steps, one fragment syncs every 6 steps, first the whole model and later a
             quarter.
+        error_feedback: whether the compression error is added to the next message. None adds it, except with an
+            unbiased compressor that is too noisy for it, such as ``RandomK(0.25, rescale=True)``.
 
     Raises:
-        ValueError: if an argument is out of its range.
+        ValueError: if an argument is out of its range. :meth:`bind` raises it if error feedback would diverge.
     """
 
     elementwise = True
@@ -58,6 +61,7 @@ class DiLoCo(Algorithm):
     compressor: Compressor | None = None
     overlap: int = 0
     fragments: int | None = 1
+    error_feedback: bool | None = field(default=None, kw_only=True)  # after the arguments of subclasses
 
     def __post_init__(self) -> None:
         check_sync_every(self.sync_every, self.overlap, fragment_count(self.sync_every, self.fragments))
@@ -70,13 +74,15 @@ class DiLoCo(Algorithm):
             )
         if self.compressor is not None:
             check_compressor(self.compressor)
+        check_error_feedback(self.error_feedback)
 
     def bind(self, optimizer: Optimizer, workers: Workers) -> Runtime:
         """Create the runtime for one optimizer."""
-        return OuterLoop(optimizer, workers, **self.loop_arguments())
+        average = two_shot_mean(self.compressor, self.error_feedback, optimizer) if self.compressor else None
+        return OuterLoop(optimizer, workers, average=average, **self.loop_arguments())
 
     def loop_arguments(self) -> dict[str, Any]:
-        """Return the keyword arguments of the :class:`OuterLoop` that runs this configuration."""
+        """Return the keyword arguments of the :class:`OuterLoop` that runs this configuration, but for ``average``."""
         mu, ramp = split_ramp(
             momentum_warmup(0.9, self.sync_every) if self.outer_momentum is None else self.outer_momentum
         )
@@ -84,7 +90,6 @@ class DiLoCo(Algorithm):
         return {
             "sync_every": self.sync_every,
             "outer": self.outer_optimizer or sgd,
-            "average": CompressedMean(self.compressor) if self.compressor else None,
             "overlap": self.overlap,
             "fragments": fragment_count(self.sync_every, self.fragments),
             "momentum": None if self.outer_optimizer else ramp,

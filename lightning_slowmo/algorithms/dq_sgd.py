@@ -1,7 +1,7 @@
 """DQ-SGD: QSGD whose bits follow the gradients' norm and the steps that remain.
 
 Yan, Huang, Lan, Song, 2021, https://arxiv.org/abs/2107.14575, minimize the bits under a bound on the convergence error.
-The paper's equations could not be read, so the rule is derived here, and may differ from theirs.
+The rule below is this package's derivation, and has not been checked against the paper's equations.
 
 If a step contracts the error by a, the noise of step t of T counts a^(T-1-t) times at the end. With s levels and
 gradients of norm G, its variance is proportional to (G / s)^2. Under a budget for the sum of these terms, the sum of
@@ -21,7 +21,7 @@ import torch
 from lightning_utilities.core.rank_zero import rank_zero_warn
 from torch.optim import Optimizer
 
-from lightning_slowmo.algorithms.all_reduce import AveragedGradients
+from lightning_slowmo.algorithms.all_reduce import AveragedGradients, all_gather_mean
 from lightning_slowmo.checks import check, check_fraction, check_integer, check_number, check_range
 from lightning_slowmo.communication.buckets import Bucket, wait_for
 from lightning_slowmo.communication.workers import Workers
@@ -34,8 +34,8 @@ from lightning_slowmo.runtime.base import Algorithm, Runtime
 class DQSGD(Algorithm):
     """All-gather quantized gradients at every step, in the fewest bits that keep their noise within a budget.
 
-    After Yan et al. 2021 (arXiv 2107.14575). The paper's equations could not be read, so the rule is this package's
-    derivation. All workers take the same bits, which are logged as ``sync/bits``.
+    After Yan et al. 2021 (arXiv 2107.14575). The rule is this package's derivation, and may differ from the
+    paper's. All workers take the same bits, which are logged as ``sync/bits``.
 
     Args:
         tolerance: the gradient norm per quantization level at the last step. Half of it takes about one more bit.
@@ -107,11 +107,7 @@ class DynamicQuantization(AveragedGradients):
         quantizer, generator = config.quantizer(self.bits), seeded_generator(config.seed, workers.rank, self.steps)
         for bucket in gradients:  # (3)
             g = workers.weigh(bucket.read())
-            messages = wait_for(workers.all_gather(quantizer.compress(g, bucket.sizes, generator)))
-            g.zero_()
-            for message in messages:
-                g.add_(quantizer.decompress(message, bucket.sizes, g.dtype))
-            bucket.write(g.div_(workers.size))
+            bucket.write(all_gather_mean(workers, quantizer, g, bucket.sizes, generator))
 
     def _levels(self, gradients: Sequence[Bucket]) -> float:
         """Collective: return s. It is the same on all workers, even if they expect different numbers of steps."""

@@ -27,9 +27,11 @@ from lightning_slowmo.algorithms.local_sgd import LocalSGD
 from lightning_slowmo.checks import check_rate
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.compression import Compressor
-from lightning_slowmo.runtime.all_reduce.compressed import CompressedMean
+from lightning_slowmo.runtime.all_reduce.compressed import two_shot_mean
 from lightning_slowmo.runtime.base import Algorithm, Runtime, learning_rates
+from lightning_slowmo.runtime.error_feedback import check_error_feedback
 from lightning_slowmo.runtime.inner_state import InnerBuffers, check_buffers
+from lightning_slowmo.runtime.muon_warning import WarnsOfMuon
 from lightning_slowmo.runtime.optimizer_probes import proportional
 from lightning_slowmo.runtime.outer_loop import OuterLoop
 from lightning_slowmo.runtime.schedules import (
@@ -87,7 +89,7 @@ class SlowMomentum(Optimizer):
             torch._foreach_add_(x, u, alpha=-alpha * gamma)  # x[t+1,0] = x[t,0] - alpha gamma u[t+1]
 
 
-class SlowMoLoop(OuterLoop):
+class SlowMoLoop(WarnsOfMuon):
     """An outer loop that uses the mean learning rate of a period for gamma, which the paper holds constant in it.
 
     The pseudo-gradient grows with the sum of the rates. Divided by the last rate alone, it would be far too large
@@ -100,6 +102,7 @@ class SlowMoLoop(OuterLoop):
 
     counters = (*OuterLoop.counters, "rate_means", "rate_count")
     _inner_settings = (*OuterLoop._inner_settings, "outer", "momentum")
+    _over_muon = "so slowmo's local steps can end several percent above DDP's loss: use the quantized strategy."
     rate_means: Sequence[Sequence[float]] = ()
     rate_count = 0
 
@@ -142,10 +145,11 @@ class SlowMo(Algorithm):
         inner_buffers: treatment of the inner optimizer's state at a slow update: ``"reset"`` to zero, ``"maintain"``,
             ``"average"``, or ``"auto"``: reset the momentum of SGD and of Muon, and keep everything else.
         average: whether to run the exact average of line 6; without it, only the base algorithm mixes the workers.
-        compressor: compressor of the pseudo-gradients in line 6, used with error feedback; needs ``LocalSGD`` as base.
-            None sends them uncompressed.
+        compressor: compressor of the pseudo-gradients in line 6; needs ``LocalSGD`` as base. None sends them
+            uncompressed.
         overlap: number of steps that overlap with the all-reduce, as for :class:`LocalSGD`.
         fragments: number of parameter fragments that are averaged and updated in turn, as for :class:`LocalSGD`.
+        error_feedback: whether the compression error is added to the next message, as for :class:`DiLoCo`.
 
     Raises:
         ValueError: if an argument is out of its range, or the arguments are incompatible.
@@ -166,12 +170,14 @@ class SlowMo(Algorithm):
     compressor: Compressor | None = None
     overlap: int = 0
     fragments: int = 1
+    error_feedback: bool | None = None
 
     def __post_init__(self) -> None:
         check_sync_every(self.sync_every, self.overlap, self.fragments)
         check_momentum("slow_momentum", 0 if self.slow_momentum is None else self.slow_momentum)
         check_rate("slow_lr", self.slow_lr)
         check_buffers(self.inner_buffers)
+        check_error_feedback(self.error_feedback)
         if self.base is None or hasattr(self.base, DERIVED):
             object.__setattr__(self, "base", LocalSGD(self.sync_every))
             object.__setattr__(self.base, DERIVED, True)
@@ -215,7 +221,7 @@ class SlowMo(Algorithm):
         if momentum is None:
             momentum = 0.5 if proportional(optimizer) else momentum_warmup(0.5, self.sync_every)
         beta, ramp = split_ramp(momentum)
-        average = CompressedMean(self.compressor) if self.compressor else None
+        average = two_shot_mean(self.compressor, self.error_feedback, optimizer) if self.compressor else None
         if not isinstance(self.base, LocalSGD):
             base = self.base.bind(optimizer, workers) if self.base else None
         elif self.base.sync_every == self.sync_every and self.average:

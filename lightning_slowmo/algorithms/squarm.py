@@ -300,15 +300,19 @@ class SQuARM(Algorithm):
     Without momentum in the optimizer this is SPARQ-SGD (https://arxiv.org/abs/1910.14280), and without the trigger as
     well it is CHOCO-SGD (https://arxiv.org/abs/1902.00340), up to the order of gossip and gradient.
 
+    The defaults are the preset ``"squarm_sgd"``. A resume takes ``sync_every``, ``compressor`` and ``trigger`` from its
+    checkpoint if they are omitted.
+
     Args:
         topology: the communication graph, see :func:`lightning_slowmo.topology.make`: symmetric, and the same at every
             step.
         sync_every: optimizer steps between syncs, the paper's H; or a schedule, as for
             :class:`~lightning_slowmo.LocalSGD`.
-        compressor: compressor of the messages; it must be contractive. Fractions apply per tensor.
+        compressor: compressor of the messages; it must be contractive. Fractions apply per tensor. The paper's
+            ``SignTopK(0.01)`` mixes the workers only in runs of tens of thousands of steps.
         consensus_step: consensus step size gamma; None takes :func:`suggest_consensus_step`. A value that diverges
             causes a warning before training.
-        trigger: the condition under which a message is sent.
+        trigger: the condition under which a message is sent; ``Threshold()`` always sends.
         initial_estimate: ``"model"``: estimates start at the initial model. ``"zero"``: they start at zero, as in
             CHOCO-SGD's listing; the first messages then carry the model itself.
         mixing: how the topology's graph is weighted.
@@ -320,14 +324,16 @@ class SQuARM(Algorithm):
 
     Example::
 
-        Trainer(strategy=SlowMoStrategy(SQuARM("ring", sync_every=5, trigger=Threshold(2.5, 1.5, every=100))))
+        Trainer(strategy=SlowMoStrategy(SQuARM("ring", sync_every=1, trigger=Threshold())))
     """
 
+    _kept_if_omitted = "sync_every", "compressor", "trigger"
+
     topology: Any = "ring"
-    sync_every: int | Schedule = 5
-    compressor: Compressor = field(default_factory=lambda: SignTopK(0.01))
+    sync_every: int | Schedule = 2
+    compressor: Compressor = field(default_factory=lambda: SignTopK(1.0))
     consensus_step: float | None = None
-    trigger: Threshold = field(default_factory=Threshold)
+    trigger: Threshold = field(default_factory=lambda: Threshold(initial=2.5, growth=1.5, every=100))
     initial_estimate: InitialEstimate = "model"
     mixing: str = "uniform"
     seed: int = 0
@@ -352,7 +358,7 @@ class SQuARM(Algorithm):
         if not largest:
             raise ValueError(
                 f"{self.compressor} is not contractive, so the estimates of a worker's model do not converge. Use a "
-                "contractive compressor, such as SignTopK(0.01) or QSGD(bits=4, norm='max', bucket=512)."
+                "contractive compressor, such as Sign() or QSGD(bits=4, norm='max', bucket=512)."
             )
         if self.consensus_step is not None and self.consensus_step >= largest and workers.rank == 0:
             warnings.warn(

@@ -8,6 +8,7 @@ from typing import Any
 import torch
 from torch.utils._pytree import tree_leaves
 
+from lightning_slowmo.algorithms.all_reduce import AllReduce
 from lightning_slowmo.algorithms.quantized import Quantized
 from lightning_slowmo.commands.sync_cost import engine_for
 from lightning_slowmo.communication.simulated import together
@@ -94,6 +95,8 @@ def most_like(algorithm: Any) -> str:
 
     if isinstance(algorithm, Quantized):
         return "quantized_2bit" if algorithm.bits == 2 else "quantized"
+    if isinstance(algorithm, AllReduce) and algorithm.compressor:
+        return "dq_sgd"  # which has the same exchange
 
     def likeness(name: str) -> tuple[bool, ...]:
         return SIMULATED[name] == algorithm, *map(operator.is_, kind(SIMULATED[name]), kind(algorithm), strict=True)

@@ -56,6 +56,8 @@ class Algorithm(ABC):
     _preset: str | None = None  # the name by which the user has asked for it
     _keywords: tuple[str, ...] = ()  # the settings that were passed beside that name
     _left_open: tuple[str, ...] = ()  # the settings whose None leaves the value to the run, and so to its checkpoint
+    _kept_if_omitted: tuple[str, ...] = ()  # the settings for which a checkpoint's value wins over the default
+    _omitted: tuple[str, ...] = ()  # those of them that the user has not passed
     _of_other_presets: tuple[tuple[str, Any], ...] = ()  # settings that have a preset's name of their own
 
     def __new__(cls, *args: Any, **kwargs: Any) -> Any:
@@ -71,7 +73,11 @@ class Algorithm(ABC):
                 raise TypeError(f"{cls.__name__} has no argument {given}. {translation}")
             if name := argument_for(given, accepted):
                 raise TypeError(f"{cls.__name__} has no argument {given}: write {name}={value!r}.")
-        return super().__new__(cls)
+        made = super().__new__(cls)
+        if cls._kept_if_omitted:
+            passed = {*[*signature(cls.__init__).parameters][: 1 + len(args)], *kwargs}
+            vars(made)["_omitted"] = tuple(name for name in cls._kept_if_omitted if name not in passed)
+        return made
 
     def messages(self, workers: int) -> tuple[float, float]:
         """Return the cost of one exchange: the number of sequential messages, and of payloads that a worker sends.
@@ -219,6 +225,7 @@ class Runtime(ABC):
     """The learning-rate multiplier of local steps, if the inner optimizer's step is proportional to the gradient."""
 
     _inner_settings: tuple[str, ...] = ("sgd_share",)  # attributes that depend on the kind of inner optimizer
+    _inner_keys: tuple[str, ...] = ()  # keys of ``state`` that replace the inner optimizer's state, and last as long
     _last_step: float = inf  # the value of ``steps`` at the end of the run, if the training loop knows it
     _aliases: Mapping[Tensor, Tensor] = {}  # parameters that are not synced, each with the one that has its memory
     _replaces_step = False  # whether a sync undoes the inner optimizer's step, and takes its own
@@ -422,12 +429,12 @@ class Runtime(ABC):
             part.externally_modified |= agreed and bool(found)
 
     def set_synced(self, parameters: Sequence[Tensor]) -> None:
-        """Adopt the parameters that the next syncs exchange. One that returns starts from new global parameters."""
+        """Adopt the parameters that the next syncs exchange. Those that leave lose their slow state."""
         left = set(self.synced).difference(parameters)
         for part in self.with_bases():
             part.synced = list(parameters)
             for p in left:
-                part.state.get(p, {}).pop("anchor", None)
+                part.state[p] = {key: value for key, value in part.state[p].items() if key in part._inner_keys}
                 part.stepped.pop(id(p), None)
 
     def after_sync(self) -> None:

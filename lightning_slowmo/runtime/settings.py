@@ -98,8 +98,8 @@ def resumed[Configuration: Algorithm](
     """Return the configuration with which a run resumes.
 
     A preset that is given by name takes the saved settings, except those that were passed beside the name, and
-    those that make a run another preset's. Anything else that the user gives wins, with a warning that lists the
-    differences.
+    those that make a run another preset's. A configuration takes those that it leaves open or omits, as far as its
+    class says so. Anything else that the user gives wins, with a warning that lists the differences.
 
     Args:
         given: the configuration that the user has asked for.
@@ -117,6 +117,8 @@ def resumed[Configuration: Algorithm](
     elif given._left_open and saved["values"]["class"] == type(given).__name__:
         kept = {name: saved["values"][name] for name in given._left_open if getattr(given, name) is None}
         chosen = overridden(given, kept)
+    elif given._omitted and saved["values"]["class"] == type(given).__name__:
+        chosen = _with_values(given, stored(given)["values"] | {name: saved["values"][name] for name in given._omitted})
     before, now = stored(given)["values"], stored(chosen)["values"]
     if report and (taken := _differences(now, before)):
         name = given._preset or type(given).__name__

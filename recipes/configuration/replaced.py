@@ -50,7 +50,8 @@ def with_replaced_strategy(config: DictConfig) -> DictConfig:
             config.strategy.algorithm.pop(key, None)
             if key in strategy.get("algorithm", ()):
                 config.strategy.algorithm[key] = strategy.algorithm[key]
-    if config.strategy.keys() <= strategy.keys():
+    is_baseline = run.strategy == "allreduce"  # which takes a compressor only from the command line
+    if config.strategy.keys() <= strategy.keys() and not is_baseline:
         try:
             check(config, ["strategy"])
         except ValueError:
@@ -78,7 +79,8 @@ def use_ddp_for_baseline(config: dict[str, Any]) -> None:
     selected = any(word.startswith("strategy=") for word in config["run"].get("overrides", ()))
     if not strategy.pop("use_ddp", False) or selected or config["trainer"].get("workers") is not None:
         return
-    if strategy.get("algorithm") != {"_target_": "lightning_slowmo.AllReduce"}:  # a derived experiment's own strategy
+    algorithm = strategy.get("algorithm") or {}  # a derived experiment may have its own
+    if algorithm.get("_target_") != "lightning_slowmo.AllReduce" or algorithm.get("compressor"):
         return
     if config["model"].get("capture") or strategy["on_nonfinite"] != "raise":
         warnings.warn(

@@ -94,6 +94,8 @@ def resolved(config: DictConfig) -> DictConfig:
     plain["run"]["unread"] = unread(config)
     normalize(plain, list(set_by_user(config.run)))
     share_out(plain)
+    if isinstance(algorithm := plain["strategy"].get("algorithm"), dict) and algorithm.get("compressor") == {}:
+        algorithm["compressor"] = None  # conf/compressor/none.yaml
     use_ddp_for_baseline(plain)
     config = simulated(DictConfig(plain))
     environment.remember(config)

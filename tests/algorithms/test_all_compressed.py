@@ -156,9 +156,9 @@ def test_squarm_follows_the_papers_listing(workers, case):
 @pytest.mark.core
 @taking_turns(1, 4)
 def test_without_compression_and_trigger_squarm_is_d_psgd_with_local_momentum(workers):
-    ours = train(workers, SQuARM("ring", 1, Identity(), 1.0), CHANGING, NESTEROV)
+    ours = train(workers, SQuARM("ring", 1, Identity(), 1.0, Threshold()), CHANGING, NESTEROV)
     same(ours, train(workers, Gossip("ring", push_sum=False), CHANGING, NESTEROV))
-    ours = train(workers, SQuARM("complete", 3, Identity(), 1.0), CHANGING, MOMENTUM)
+    ours = train(workers, SQuARM("complete", 3, Identity(), 1.0, Threshold()), CHANGING, MOMENTUM)
     same(ours, train(workers, LocalSGD(3), CHANGING, MOMENTUM))
 
 
@@ -171,7 +171,7 @@ def test_a_threshold_of_zero_always_sends_and_an_infinite_one_never(workers):
     syncs = len(CHANGING.rates) // 2
     assert silent.engine.total.skipped == syncs
     for problem in (CHANGING, replace(CHANGING, scale=0.0)):  # even when nothing has changed
-        loud = Training(workers, SQuARM("ring", 2, SignTopK(k=2)), problem, NESTEROV)
+        loud = Training(workers, SQuARM("ring", 2, SignTopK(k=2), trigger=Threshold()), problem, NESTEROV)
         loud.trajectory()
         assert loud.engine.total.skipped == 0
         sizes = [math.prod(shape) for group in CHANGING.groups for shape in group if math.prod(shape)]
@@ -356,7 +356,7 @@ def distances(size, squarm, steps=60):
 @pytest.mark.parametrize("size", [4])
 def test_the_default_consensus_step_converges_without_a_warning(size, compressor):
     graph, mixing = ("ring", "uniform") if compressor == Sign("l1") else ("star", "metropolis")
-    early, late, said = distances(size, SQuARM(graph, 1, compressor, mixing=mixing))
+    early, late, said = distances(size, SQuARM(graph, 1, compressor, trigger=Threshold(), mixing=mixing))
     assert not said
     assert late <= 0.1 * early + 1e-12
 
@@ -366,7 +366,7 @@ def test_the_default_consensus_step_converges_without_a_warning(size, compressor
 def test_a_step_in_the_region_that_diverges_is_warned_of_once_and_diverges(size, compressor):
     lengths = [math.prod(shape) for shape in CONSTANT.shapes]
     largest = largest_consensus_step("complete", compressor, size, segments=lengths)
-    early, late, said = distances(size, SQuARM("complete", 1, compressor, 4 * largest), steps=30)
+    early, late, said = distances(size, SQuARM("complete", 1, compressor, 4 * largest, Threshold()), steps=30)
     assert late > 10 * early
     (said_once,) = said
     assert "is in the region that diverges" in said_once
@@ -374,7 +374,7 @@ def test_a_step_in_the_region_that_diverges_is_warned_of_once_and_diverges(size,
     limit = diverging_consensus_step("complete", compressor, size, segments=lengths)
     assert f"apart, from about {limit:.3g} on" in said_once
     assert f"Use consensus_step={2 / 3 * largest:.3g}" in said_once or "Use consensus_step=1," in said_once
-    assert not distances(size, SQuARM("complete", 1, compressor, 0.9 * largest), steps=4)[2]
+    assert not distances(size, SQuARM("complete", 1, compressor, 0.9 * largest, Threshold()), steps=4)[2]
 
 
 # Nothing to say, and numbers that are lost ----------------------------------------------------------------------------

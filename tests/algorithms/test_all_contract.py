@@ -284,7 +284,7 @@ def test_parameters_that_share_memory_train_as_one_tied_parameter_or_are_refused
             continue
         tied, shared = (train_through_a_view(workers, case, view, as_parameter) for as_parameter in (False, True))
         assert everywhere(workers, shared[-1].flatten())
-        if case in (*TAKES_ADAM, "dq_sgd"):  # Adam steps, and DQ-SGD rounds, each parameter by itself
+        if case in (*TAKES_ADAM, "dq_sgd", "allreduce, compressed"):  # which step or compress each parameter by itself
             assert (shared[-1] - tied[-1]).norm() < (tied[-1] - tied[0]).norm()
         else:
             same(shared, tied)
@@ -298,7 +298,7 @@ def test_parameters_that_overlap_in_part_are_refused_unless_only_gradients_or_ex
     module = torch.nn.ParameterDict({"left": Parameter(memory[:6]), "right": Parameter(memory[3:])})
     optimizer = optimizer_for(case)(module.parameters(), lr=0.1)
     averaging = ("local_sgd", "des_loc", "local_sgd in fragments", "local_sgd, post-local")
-    if case not in ("allreduce", "sketched_sgd", "sensed_sgd", "dq_sgd", *averaging):
+    if case not in ("allreduce", "allreduce, compressed", "sketched_sgd", "sensed_sgd", "dq_sgd", *averaging):
         with pytest.raises(ValueError, match=r"left and right (overlap in|share) memory"):
             Engine(configured(case), [optimizer], workers, module)
         return

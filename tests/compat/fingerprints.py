@@ -52,7 +52,7 @@ ALGORITHMS = {name: shortened(name) for name in ls.PRESETS} | {
     "fragments": ls.SlowMo(sync_every=6, overlap=2, fragments=3),
     "over local steps": ls.SlowMo(ls.LocalSGD(2), 6, compressor=ls.Uniform(4)),
     "over all-reduce": ls.SlowMo(ls.AllReduce(), 4),
-    "over SQuARM": ls.SlowMo(ls.SQuARM(sync_every=2), 6),
+    "over SQuARM": ls.SlowMo(ls.SQuARM("ring", 2, ls.SignTopK(0.01), trigger=ls.Threshold()), 6),
     "quantized": ls.Quantized(4),
     "without average": ls.SlowMo(ls.Gossip(), 4, average=False),
 }

@@ -7,10 +7,10 @@ import lightning as L
 import pytest
 import torch
 
-from lightning_slowmo import PRESETS, DiLoCo, Engine, Sign, SignTopK, SparseLoCo, SQuARM, Workers
+from lightning_slowmo import PRESETS, DiLoCo, Engine, Sign, SignTopK, SparseLoCo, SQuARM, Threshold, Workers
 from lightning_slowmo.engine.migrations.presets import OF_0_17, UP_TO, preset_of
 from lightning_slowmo.presets import SIMULATED
-from lightning_slowmo.runtime.settings import plain, rebuilt
+from lightning_slowmo.runtime.settings import plain, rebuilt, resumed, stored
 from lightning_slowmo.strategies.lightning.arguments import with_settings
 from tests.compat import runs
 from tests.compat.archives import archive
@@ -74,6 +74,14 @@ def test_a_run_of_0_11_keeps_its_sparse_signs_and_its_period_unless_others_are_p
 def test_a_run_of_0_17_keeps_the_period_of_diloco_and_the_divisor_of_sparse_loco():
     assert resumed_from("0.17.0", "diloco") == DiLoCo(500) != PRESETS["diloco"]
     assert resumed_from("0.17.0", "sparse_loco") == SparseLoCo(divide_by="workers") != PRESETS["sparse_loco"]
+
+
+def test_squarm_has_its_presets_defaults_but_a_saved_run_keeps_those_that_it_had():
+    assert SQuARM() == PRESETS["squarm_sgd"] == SQuARM("ring", 2, SignTopK(1.0), None, Threshold(2.5, 1.5, 100))
+    then = SQuARM("ring", 5, SignTopK(0.01), trigger=Threshold())
+    assert resumed_from("0.17.0", SQuARM()) == resumed(SQuARM(), stored(then)) == then
+    with pytest.warns(UserWarning, match="sync_every=2 instead of 5"):
+        assert resumed(SQuARM("ring", 2), stored(then)) == replace(then, sync_every=2)
 
 
 def test_an_object_wins_with_a_warning_if_a_default_that_it_has_was_another():

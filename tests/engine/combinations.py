@@ -66,19 +66,19 @@ ALGORITHMS = {
     "qprsgd": QPRSGD(3, TopK(0.5), "two_shot", error_feedback=True),
     "des_loc": DESLOC(3),
     "noloco": NoLoCo(4),
-    "squarm": SQuARM(sync_every=3, compressor=TopK(0.5)),
+    "squarm": SQuARM(sync_every=3, compressor=TopK(0.5), trigger=Threshold()),
     "slowmo_osgp": SlowMo(Gossip(overlap=1), sync_every=6),
     "allreduce": AllReduce(),
 }
 
 GOSSIP = {name: PRESETS[name] for name in ("sgp", "osgp", "dpsgd")} | {
     "gossip, long overlap": Gossip("ring", overlap=3),
-    "choco_sgd": SQuARM(sync_every=1, compressor=TopK(0.5)),
+    "choco_sgd": SQuARM(sync_every=1, compressor=TopK(0.5), trigger=Threshold()),
     "sparq_sgd": SQuARM(sync_every=2, compressor=TopK(0.5), trigger=Threshold(2.0)),
     "qprsgd_gossip": QPRSGD(2, transport="gossip"),
     "noloco, short": NoLoCo(2),
     "slowmo_dpsgd": SlowMo(PRESETS["dpsgd"], sync_every=5),
-    "slowmo over squarm": SlowMo(SQuARM(sync_every=2, compressor=TopK(0.5)), sync_every=6),
+    "slowmo over squarm": SlowMo(SQuARM(sync_every=2, compressor=TopK(0.5), trigger=Threshold()), sync_every=6),
 }
 """A sixth of the draws take one of these, on up to five workers."""
 

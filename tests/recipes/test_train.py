@@ -4,6 +4,7 @@ import json
 import os
 import signal
 import subprocess
+from dataclasses import fields
 from itertools import pairwise
 from pathlib import Path
 
@@ -55,7 +56,8 @@ def test_a_strategys_file_is_its_preset_spelled_out(name):
     configuration_check.check(config, groups=["strategy"])
     assert instantiate(config.strategy, _convert_="all").algorithm == PRESETS[name]
     written = OmegaConf.to_container(config.strategy.algorithm)
-    assert {"_target_", *vars(PRESETS[name])} == set(written), "all arguments are there to be overridden, and stored"
+    arguments = [field.name for field in fields(PRESETS[name]) if field.init]
+    assert {"_target_", *arguments} == set(written), "all arguments are there to be overridden, and stored"
 
 
 def test_the_files_without_a_preset_of_their_own_have_the_defaults_of_the_library():
@@ -64,7 +66,7 @@ def test_the_files_without_a_preset_of_their_own_have_the_defaults_of_the_librar
     assert composed("strategy=slowmo_fsdp").strategy.algorithm == composed("strategy=slowmo").strategy.algorithm
 
 
-@pytest.mark.parametrize("name", sorted(path.stem for path in (CONF / "compressor").glob("*.yaml")))
+@pytest.mark.parametrize("name", sorted({path.stem for path in (CONF / "compressor").glob("*.yaml")} - {"none"}))
 def test_a_compressor_can_be_put_into_a_strategy(name):
     config = composed("strategy=choco_sgd", f"compressor@strategy.algorithm.compressor={name}")
     configuration_check.check(config, groups=["strategy"])

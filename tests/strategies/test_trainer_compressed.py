@@ -77,7 +77,7 @@ ELSEWHERE = {
     "qprsgd_gossip": QPRSGD(3, QSGD(3, norm="max", bucket=64), "gossip"),
     "slowmo": SlowMo(sync_every=3, compressor=TopK(0.2)),
     "squarm": SQuARM("complete", 2, SignTopK(0.2), trigger=Threshold(0.5)),
-    "choco": SQuARM("ring", 1, Sign("l1")),
+    "choco": SQuARM("ring", 1, Sign("l1"), trigger=Threshold()),
     "apmsqueeze": APMSqueeze(5),
     "apmsqueeze in the warm-up": APMSqueeze(11),
 }

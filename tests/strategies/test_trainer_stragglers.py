@@ -16,7 +16,18 @@ from lightning.pytorch.callbacks import Callback, ModelCheckpoint
 from lightning_utilities.core import rank_zero
 from torch.utils.data import DataLoader, IterableDataset
 
-from lightning_slowmo import Engine, Gossip, NoLoCo, SlowMo, SlowMoStrategy, SQuARM, SyncError, Workers, together
+from lightning_slowmo import (
+    Engine,
+    Gossip,
+    NoLoCo,
+    SlowMo,
+    SlowMoStrategy,
+    SQuARM,
+    SyncError,
+    Threshold,
+    Workers,
+    together,
+)
 from lightning_slowmo.communication import calls
 from lightning_slowmo.presets import PRESETS
 from tests.engine.small_loop import train
@@ -116,7 +127,7 @@ class Disturbs(Callback):
 
 def fit_with_requests(rank, folder):
     Workers.poll_seconds, found = 0.1, {}
-    for name, algorithm in {"osgp": Gossip(overlap=2), "squarm": SQuARM(sync_every=7)}.items():
+    for name, algorithm in {"osgp": Gossip(overlap=2), "squarm": SQuARM(sync_every=7, trigger=Threshold())}.items():
         for what in ("stop", "SLURM", "clock"):
             callbacks = [disturbs := Disturbs(what)]
             timed = {"max_time": timedelta(seconds=1 + 100 * rank), "enable_checkpointing": True}
@@ -150,7 +161,7 @@ def one_sided_run(workers):
         if (step, workers.rank) == (6, 1):
             net.weight.data.fill_(3.0)
 
-    loop = train(workers, net, SQuARM(sync_every=2), 13 if workers.rank == 2 else 20, overwrite)
+    loop = train(workers, net, SQuARM(sync_every=2, trigger=Threshold()), 13 if workers.rank == 2 else 20, overwrite)
     return net.weight.detach(), loop.report.count
 
 

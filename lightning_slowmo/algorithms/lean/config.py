@@ -10,7 +10,7 @@ R is a rule of :mod:`~lightning_slowmo.kernels.row_rules`, g the gain of
 :mod:`~lightning_slowmo.algorithms.lean.progress`, and k is ``keep_local``.
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Literal
 
 from torch.optim import Optimizer
@@ -25,6 +25,7 @@ from lightning_slowmo.compression import Compressor
 from lightning_slowmo.compression.quantizers import THREE_BITS
 from lightning_slowmo.costs.period_tuner import SHORTEST
 from lightning_slowmo.runtime.base import Runtime
+from lightning_slowmo.runtime.error_feedback import require_convergence
 from lightning_slowmo.runtime.outer_loop import OuterOptimizer
 from lightning_slowmo.runtime.saved_arguments import reading_retired_keys
 from lightning_slowmo.runtime.schedules import NEVER, QSR, Ramp, Schedule, Stages
@@ -95,6 +96,7 @@ class Lean(DiLoCo):
     sgd_lr_scale: float | Literal["auto"] = "auto"
     damp_momentum: bool | None = None
     match_progress: bool = True
+    error_feedback: bool | None = field(default=True, init=False, repr=False)
 
     def __post_init__(self) -> None:
         self.outer_loop()
@@ -134,5 +136,7 @@ class Lean(DiLoCo):
 
     def bind(self, optimizer: Optimizer, workers: Workers) -> Runtime:
         """Create the runtime for one optimizer."""
+        if self.compressor:
+            require_convergence(self.compressor, optimizer)
         loop = AutoLeanLoop if self.sync_every == "auto" else LeanLoop
         return loop(self, optimizer, workers)

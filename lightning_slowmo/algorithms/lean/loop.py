@@ -12,13 +12,11 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import cached_property
 from itertools import chain
-from typing import Any
 
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from lightning_slowmo.algorithms.lean.advice import warn_of_muon
 from lightning_slowmo.algorithms.lean.all_reduce import BlockMean, OuterStep
 from lightning_slowmo.algorithms.lean.blocks import block_shape, cut_between_blocks, snap_to_blocks
 from lightning_slowmo.algorithms.lean.damping import dense_momenta, prepare_damping
@@ -36,6 +34,7 @@ from lightning_slowmo.runtime.all_reduce.evaluation import FINAL_AVERAGE, FINAL_
 from lightning_slowmo.runtime.all_reduce.residuals import first_residual
 from lightning_slowmo.runtime.base import learning_rates
 from lightning_slowmo.runtime.model_tensors import embedding_tables
+from lightning_slowmo.runtime.muon_warning import WarnsOfMuon
 from lightning_slowmo.runtime.optimizer_probes import has_sgd_momentum, proportional
 from lightning_slowmo.runtime.outer_loop import OuterLoop
 from lightning_slowmo.runtime.packed_state import editing
@@ -56,7 +55,7 @@ def _is_half_precision(p: Tensor) -> bool:
     return p.dtype.to_real() != precise(p.dtype)
 
 
-class LeanLoop(OuterLoop):
+class LeanLoop(WarnsOfMuon):
     """The runtime of Lean.
 
     Attributes:
@@ -69,15 +68,18 @@ class LeanLoop(OuterLoop):
     _residual_keys = (*OuterLoop._residual_keys, *PROGRESS_KEYS)
 
     _kernels: Kernels
-    _has_advised = False
+    _over_muon = (
+        "and lean orthogonalizes their mean again, which can raise the final loss well above DDP's: use the quantized "
+        "strategy, or on the slowest links compare lean with the algorithm "
+        "SlowMo(compressor=Uniform(3, fit_range=True)), which lost less only in short runs."
+    )
 
     def __init__(self, config: Lean, optimizer: Optimizer, workers: Workers) -> None:
         loop = config.outer_loop()
         held = [p for group in optimizer.param_groups for p in group["params"]]
         self._kernels = kernels_for(held) if isinstance(loop.compressor, Uniform) else PLAIN
         average = BlockMean(loop.compressor or Identity(), config.match_row_norms, self._kernels)
-        arguments: dict[str, Any] = loop.loop_arguments() | {"average": average}
-        super().__init__(optimizer, workers, **arguments)
+        super().__init__(optimizer, workers, average=average, **loop.loop_arguments())
         self.config, self.schedule, self.blocking_sync = config, config.schedule(), False
         self.uses_previous_control = self.row_fragments = self.schedule.streamed
         self.period, self.fragments, _ = self.schedule.stage(0, 0, max(self.rates, default=0.0))
@@ -105,10 +107,6 @@ class LeanLoop(OuterLoop):
     def after_step(self) -> None:
         """Count an optimizer step, and note whether the learning rate has risen."""
         super().after_step()
-        if not self._has_advised and self.workers.size > 1:  # an elastic worker starts alone
-            self._has_advised = True
-            if self.workers.rank == 0:
-                warn_of_muon(self.optimizer)
         rate = max(learning_rates(self.optimizer), default=0.0)
         if rate > self.last_rate and self.steps > 1:  # the first rate has not risen from anything
             self.rising_until = self.steps + self.period * self.fragments

@@ -29,7 +29,7 @@ _QSGD = _of("QSGD", bits=4, levels=None, bucket=512, norm="max", contractive=Fal
 _THREE_BITS = _of("Uniform", bits=3, bucket=512, fit_range=False)
 _STAGES = _of("Stages", stages={0: 6, 400: 12, 1200: 24}, by="step")
 _DILOCO = _of("DiLoCo", sync_every=500, outer_lr=0.7, outer_momentum=None, outer_optimizer=None, compressor=None)
-_DILOCO |= _BLOCKING
+_DILOCO |= {"error_feedback": None, **_BLOCKING}
 _ISO_LOCO = _DILOCO | _of("IsoLoCo", sync_every=4, outer_lr=1.0, outer_momentum=0.0, compressor=_QSGD)
 _ISO_LOCO |= {"divided": True, "as_far": True, "sgd_share": "auto"}
 _LEAN = _of("Lean", sync_every=_STAGES, outer_lr=1.0, outer_momentum=0.0, outer_optimizer=None, overlap=None)
@@ -37,7 +37,7 @@ _LEAN |= {"compressor": _THREE_BITS | {"fit_range": True}, "fragments": None, "k
 _LEAN |= {"match_row_norms": True, "embedding_step": True, "sgd_lr_scale": "auto"}
 _LEAN |= {"damp_momentum": None, "match_progress": True}
 _SLOWMO = _of("SlowMo", base=None, sync_every=12, slow_momentum=None, slow_lr=1.0, inner_buffers="auto", average=True)
-_SLOWMO |= {"compressor": None, **_BLOCKING}
+_SLOWMO |= {"compressor": None, "error_feedback": None, **_BLOCKING}
 _SGP = _of("Gossip", topology="one_peer_exponential", push_sum=True, overlap=0, mixing="uniform")
 _SGP |= {"order": "adapt_then_combine"}
 _DPSGD = _SGP | {"topology": "ring", "push_sum": False, "order": "combine_while_adapt"}
@@ -50,7 +50,7 @@ _TOP_64 = _of("ChunkedTopK", k=64, values=_of("Bins", bits=2, reach=6.0), chunk=
 _SPARSE = {"momentum": 0.9, "uncompressed_below": 4096, "seed": 0}
 
 OF_0_17 = {
-    "allreduce": _of("AllReduce"),
+    "allreduce": _of("AllReduce", compressor=None, error_feedback=None),
     "local_sgd": _of("LocalSGD", sync_every=12, **_BLOCKING),
     "lean": _LEAN,
     "lean_auto": _LEAN | {"sync_every": "auto"},
@@ -84,6 +84,7 @@ OF_0_17 = {
 """Every setting of every preset in the last release that stored none."""
 
 _SPARSE_SIGNS: dict[str, Any] = {"compressor": _of("SignTopK", fraction=0.01, k=None)}
+_SQUARM_DEFAULTS = _SPARSE_SIGNS | {"sync_every": 5, "trigger": _NO_TRIGGER}  # the constructor's, up to 0.20
 _LEAN_OF_0_7 = {"keep_local": 0.5, "damp_momentum": True, "match_progress": False}
 _ISO_LOCO_OF_0_4 = {"outer_lr": 1.4, "outer_momentum": 0.5, "divided": False, "as_far": False, "sgd_share": 1.0}
 
@@ -128,6 +129,7 @@ def settings_of(release: Release, given: Algorithm) -> dict[str, Any] | None:
     name = next((name for name in alike if SIMULATED[name] == given), alike[0])
     values, today = stored(given)["values"], stored(SIMULATED[name])["values"]
     then = {key: value for key, value in preset_of(release, name).items() if values.get(key) == today.get(key)}
+    then |= {key: _SQUARM_DEFAULTS[key] for key in given._omitted}
     return {"preset": None, "values": values | then, "defaults_of": "{}.{}".format(*release)}
 
 

@@ -7,6 +7,7 @@ from typing import Literal
 
 import torch
 from torch import Tensor
+from torch.optim import Optimizer
 
 from lightning_slowmo.communication.buckets import Bucket, precise, wait_for
 from lightning_slowmo.communication.sharding import shard_index
@@ -15,6 +16,7 @@ from lightning_slowmo.kernels import PLAIN
 from lightning_slowmo.runtime.all_reduce.base import BucketMean
 from lightning_slowmo.runtime.all_reduce.chunks import BatchedChunks, Chunks
 from lightning_slowmo.runtime.all_reduce.residuals import global_parameters, residuals
+from lightning_slowmo.runtime.error_feedback import require_convergence, residual_growth
 from lightning_slowmo.runtime.offload import at_rest, scratch, write_back
 lazy from lightning_slowmo.runtime.base import Runtime
 
@@ -90,10 +92,19 @@ class CompressedMean(BucketMean):
         return [t[0].numel() if p.dim() > 1 and self.reduce_fn else 1 for p, t in pairs]
 
 
-def bucket_generator(seed: int, runtime: Runtime, bucket: Bucket) -> torch.Generator:
-    """Return the source of a compressor's noise at this sync, which differs between workers and between shards."""
+def two_shot_mean(compressor: Compressor, error_feedback: bool | None, optimizer: Optimizer) -> CompressedMean:
+    """Return the all-reduce that these two arguments of :class:`~lightning_slowmo.DiLoCo` describe."""
+    if error_feedback is None and compressor.unbiased:  # the two phases magnify a residual that fades more slowly
+        error_feedback = residual_growth(compressor, optimizer) < 0.5
+    elif error_feedback is not False:
+        require_convergence(compressor, optimizer)
+    return CompressedMean(compressor, error_feedback=error_feedback is not False)
+
+
+def bucket_generator(seed: int, runtime: Runtime, bucket: Bucket, round: int | None = None) -> torch.Generator:
+    """Return the source of a compressor's noise in a round, by default this sync. Each worker and shard has its own."""
     stream = runtime.workers.rank + runtime.workers.size * shard_index(bucket.parameters[0])
-    return seeded_generator(seed, stream, runtime.syncs)
+    return seeded_generator(seed, stream, runtime.syncs if round is None else round)
 
 
 def two_shots(

@@ -3,6 +3,7 @@
 import math
 import re
 from collections.abc import Mapping
+from copy import copy
 from typing import Any
 
 from recipes.configuration import credentials
@@ -15,6 +16,11 @@ EARLIER_DEFAULTS: dict[str, list[tuple[Release, str, Any]]] = {
     "lightning_slowmo.Quantized": [((0, 17), "bits", 4), ((0, 17), "error_feedback", False)],
     "lightning_slowmo.QuantizedStrategy": [((0, 17), "bits", 4), ((0, 17), "error_feedback", False)],
     "lightning_slowmo.SparseLoCo": [((0, 17), "divide_by", "workers")],
+    "lightning_slowmo.SQuARM": [
+        ((0, 20), "sync_every", 5),
+        ((0, 20), "compressor", {"_target_": "lightning_slowmo.compression.SignTopK", "fraction": 0.01}),
+        ((0, 20), "trigger", {"_target_": "lightning_slowmo.Threshold", "initial": 0.0, "growth": 0.0, "every": 1}),
+    ],
 }
 """By target: up to which release an absent or null argument had which value, in the form of a config file.
 
@@ -159,7 +165,7 @@ def _with_current_arguments(node: Any, release: Release) -> Any:
             node[successor] = value
     for last, name, value in EARLIER_DEFAULTS.get(target, ()):
         if release <= last and node.get(name) is None:
-            node[name] = value
+            node[name] = copy(value)
     return node
 
 

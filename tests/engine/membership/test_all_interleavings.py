@@ -17,7 +17,7 @@ import pytest
 import torch
 from torch import nn
 
-from lightning_slowmo import Engine, Gossip, Lean, LocalSGD, NoLoCo, SlowMo, SQuARM, Stages
+from lightning_slowmo import Engine, Gossip, Lean, LocalSGD, NoLoCo, SlowMo, SQuARM, Stages, Threshold
 from lightning_slowmo.communication.calls import ThreadedCalls
 from lightning_slowmo.communication.gate import Gate, GateState
 from lightning_slowmo.engine.membership.lease import Lease
@@ -34,7 +34,7 @@ ALGORITHMS = {
     "every step": Gossip(overlap=1),
     "gossip under slow updates": SlowMo(Gossip(), 4),
     "pairs": NoLoCo(5),
-    "neighbours": SQuARM(sync_every=2),
+    "neighbours": SQuARM(sync_every=2, trigger=Threshold()),
 }
 
 SEEDS = dict.fromkeys(("blocking", "every step", "pairs"), range(6))

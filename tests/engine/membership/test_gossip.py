@@ -8,7 +8,7 @@ import pytest
 import torch
 from torch import nn
 
-from lightning_slowmo import PRESETS, Engine, Gossip, SlowMo, SQuARM, SyncError, Workers, together
+from lightning_slowmo import PRESETS, Engine, Gossip, SlowMo, SQuARM, SyncError, Threshold, Workers, together
 from lightning_slowmo.runtime.schedules import Schedule
 from tests.engine.interleaved import interleave, wait_until
 from tests.pairwise import each_value
@@ -137,7 +137,7 @@ def test_a_layer_that_one_worker_unfreezes_is_synced_once_all_workers_depend_on_
             unfreeze(step, engine, ranks=[2])
             synced.append(any(p is engine.module[0].weight for p in engine.runtimes[0].synced))
 
-        train(workers, SQuARM("ring", sync_every=1), hook, steps=12)
+        train(workers, SQuARM("ring", sync_every=1, trigger=Threshold()), hook, steps=12)
         return synced.index(True)
 
     assert interleave(SIZE, work, seed=0) == [10] * SIZE  # after round 7, and two more for a ring of five
@@ -199,7 +199,7 @@ def test_a_straggler_takes_all_its_steps_before_a_request_is_agreed(action):
             elif (step, workers.rank) == (17, 3):
                 engine.request(action)
 
-        train(workers, SQuARM(sync_every=5), hook)
+        train(workers, SQuARM(sync_every=5, trigger=Threshold()), hook)
         return agreed.index(True)
 
     first, *others = interleave(7, work, seed=0)

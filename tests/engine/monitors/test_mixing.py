@@ -12,7 +12,18 @@ from lightning.pytorch.demos.boring_classes import BoringModel
 from torch import nn
 
 import lightning_slowmo as ls
-from lightning_slowmo import PRESETS, Engine, Gossip, SignTopK, SimulatedStrategy, SlowMo, SQuARM, Workers, together
+from lightning_slowmo import (
+    PRESETS,
+    Engine,
+    Gossip,
+    SignTopK,
+    SimulatedStrategy,
+    SlowMo,
+    SQuARM,
+    Threshold,
+    Workers,
+    together,
+)
 from lightning_slowmo.engine.monitors.mixing import mixing_time, warn_of_slow_mixing
 
 SPARSE = replace(PRESETS["squarm_sgd"], sync_every=5, compressor=SignTopK(0.01))
@@ -52,7 +63,7 @@ def distances(algorithm, size, steps):
         PRESETS["dpsgd"],
         Gossip("ring", overlap=2),
         PRESETS["choco_sgd"],
-        SQuARM(sync_every=1, compressor=SignTopK(0.3), consensus_step=0.15),
+        SQuARM(sync_every=1, compressor=SignTopK(0.3), consensus_step=0.15, trigger=Threshold()),
         replace(PRESETS["qprsgd_gossip"], sync_every=2),
         replace(PRESETS["noloco"], sync_every=4, outer_momentum=0.0),
         SlowMo(PRESETS["dpsgd"], average=False, slow_momentum=0.0),

@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch import nn
 
-from lightning_slowmo import DiLoCo, Engine, Lean, NoLoCo, SlowMo, SQuARM, TopK, Uniform
+from lightning_slowmo import DiLoCo, Engine, Lean, NoLoCo, SlowMo, SQuARM, Threshold, TopK, Uniform
 from lightning_slowmo.communication.equal_tensors import DivergenceWarning
 from tests.on_workers import simulate, taking_turns
 
@@ -15,7 +15,7 @@ ALGORITHMS = {
     "slowmo": SlowMo(sync_every=4),
     "streaming diloco": DiLoCo(4, 0.7, 0.5, compressor=Uniform(), overlap=1, fragments=2),
     "noloco": NoLoCo(4),
-    "squarm": SQuARM(sync_every=4, compressor=TopK(0.1)),
+    "squarm": SQuARM(sync_every=4, compressor=TopK(0.1), trigger=Threshold()),
 }
 
 

@@ -5,6 +5,7 @@ import copy
 import pytest
 from hydra.utils import get_object, instantiate
 
+from lightning_slowmo import SignTopK, SQuARM, Threshold
 from recipes.configuration.settings import flattened
 from recipes.storage.migrations import values as migrations
 
@@ -52,6 +53,15 @@ def test_results_and_checkpoints_are_upgraded_as_configurations_are():
     for upgraded in (migrations.history_of_run(history), migrations.record(result)):
         assert upgraded["settings"] == new
         assert upgraded["parts"] == [{"settings": new}, {"settings": None}]
+
+
+def test_a_run_of_0_20_keeps_the_defaults_of_squarm():
+    saved = {"algorithm": {"_target_": "lightning_slowmo.SQuARM"}}
+    then, now = (
+        instantiate(migrations.configuration(saved | {"versions": {"lightning_slowmo": version}})["algorithm"])
+        for version in ("0.20.0", "0.21.0.dev0")
+    )
+    assert then == SQuARM("ring", 5, SignTopK(0.01), trigger=Threshold()) != now
 
 
 def test_an_argument_that_is_retired_for_one_class_stays_for_another():

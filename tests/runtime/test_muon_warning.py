@@ -1,4 +1,4 @@
-"""``lean`` warns once over Muon, and its remedies train without a warning."""
+"""``lean`` and ``slowmo`` warn once over Muon, and their remedy trains without a warning."""
 
 import re
 import warnings
@@ -7,7 +7,7 @@ import pytest
 import torch
 from torch.optim import AdamW, Muon
 
-from lightning_slowmo import Engine, Lean, Quantized, Workers, together
+from lightning_slowmo import AllReduce, Engine, Lean, Quantized, SlowMo, Workers, together
 from lightning_slowmo.plan import written
 
 pytestmark = pytest.mark.core
@@ -33,12 +33,12 @@ def warnings_of(algorithm, kinds, size=2):
     return [str(each.message) for each in caught if each.category is UserWarning]
 
 
-def test_muon_beside_adam_gets_one_warning_whose_remedies_get_none():
-    (warning,) = warnings_of(Lean(), [AdamW, Muon])
-    assert warning.startswith("Muon orthogonalizes")
-    assert "use the quantized strategy" in warning
-    local_steps = written(re.search(r"SlowMo\(.*\)", warning)[0])
-    assert warnings_of(local_steps, [AdamW, Muon]) == warnings_of(Quantized(error_feedback=True), [AdamW, Muon]) == []
+def test_muon_beside_adam_gets_one_warning_whose_remedy_gets_none():
+    (of_lean,) = warnings_of(Lean(), [AdamW, Muon])
+    (of_slowmo,) = warnings_of(written(re.search(r"SlowMo\(.*\)", of_lean)[0]), [AdamW, Muon])
+    assert re.match("Muon orthogonalizes .* lean .* use the quantized strategy", of_lean)
+    assert re.match("Muon orthogonalizes .* slowmo.* use the quantized strategy", of_slowmo)
+    assert warnings_of(Quantized(error_feedback=True), [AdamW, Muon]) == []
 
 
 def test_a_muon_from_another_library_is_named():
@@ -46,5 +46,7 @@ def test_a_muon_from_another_library_is_named():
     assert warning.startswith("SingleDeviceMuonWithAuxAdam orthogonalizes")
 
 
-def test_adam_and_a_single_worker_get_no_warning():
-    assert warnings_of(Lean(), [AdamW]) == warnings_of(Lean(), [Muon], size=1) == []
+def test_adam_a_single_worker_and_averaged_gradients_get_no_warning():
+    for algorithm in (Lean(), SlowMo()):
+        assert warnings_of(algorithm, [AdamW]) == warnings_of(algorithm, [Muon], size=1) == []
+    assert warnings_of(SlowMo(AllReduce()), [Muon]) == []

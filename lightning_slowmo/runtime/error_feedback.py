@@ -1,0 +1,46 @@
+"""Finds out whether error feedback diverges with a compressor.
+
+The residual follows e = (e + x) - C(e + x). Unless C is contractive, it grows even when x is zero. The error on one
+random vector does not show that: coarse QSGD exceeds the vector once, and may then shrink its own residual.
+"""
+
+import torch
+from torch.optim import Optimizer
+
+from lightning_slowmo.checks import check
+from lightning_slowmo.communication.buckets import trainable
+from lightning_slowmo.compression import Compressor, Uniform
+
+ROUNDS, LONGEST = 16, 2**16
+"""The rounds of that recursion that are run, on the CPU, and the most elements of its vector."""
+
+
+def residual_growth(compressor: Compressor, optimizer: Optimizer, decay: float = 1.0) -> float:
+    """Return the factor by which a random residual of the longest tensor grows in :data:`ROUNDS` rounds without x."""
+    length = min(max((p.numel() for group in trainable(optimizer) for p in group), default=0), LONGEST)
+    if not length or type(compressor) is Uniform:  # which is known to be contractive
+        return 0.0
+    generator = torch.Generator().manual_seed(0)
+    e = start = torch.randn(length, generator=generator, dtype=torch.float32, device="cpu")
+    with torch.random.fork_rng(devices=[]):  # a user's compressor may draw from the global generator
+        for _ in range(ROUNDS):
+            e = decay * (e - compressor.decompress(compressor.compress(e, [length], generator), [length]))
+            if not 0.1 < (growth := float(e.norm() / start.norm())) < 1000:
+                break
+    return growth
+
+
+def require_convergence(compressor: Compressor, optimizer: Optimizer, decay: float = 1.0) -> None:
+    """Raise ValueError if error feedback diverges; ``decay`` multiplies the residual in each round."""
+    # A biased compressor may leave a residual unsent. An unbiased one that keeps its norm adds noise that never fades.
+    if not residual_growth(compressor, optimizer, decay) < (0.99 if compressor.unbiased else 2):
+        raise ValueError(
+            f"{compressor} is not contractive, so error feedback would diverge. Use a compressor whose error is "
+            "smaller than its input, such as RandomK without rescale or QSGD(bits=4, norm='max', bucket=512), or pass "
+            "error_feedback=False to AllReduce, DiLoCo, SlowMo or QPRSGD."
+        )
+
+
+def check_error_feedback(value: object) -> None:
+    """Raise ValueError unless the value is valid for an argument ``error_feedback``."""
+    check("error_feedback", value, isinstance(value, bool | None), "True, False or None")
