@@ -1,13 +1,13 @@
 """Tells a layer that is frozen for good from one that is toggled, as in a GAN or with adapters.
 
 1. A trained parameter is *paused* from when this worker sees it frozen until its next gradient. If that comes within
-   two periods, the parameter is *toggled*, and syncs like any other from then on.
+   two periods, the parameter is *toggled*, and syncs like any other for the rest of the run.
 2. Any other paused parameter *rests* from the next outer step or blocking sync on: these then leave it alone. One that
    is frozen while the averaged model is loaded rests at once, with the values of that model.
 3. The next agreement averages the resting parameters exactly. Those that no worker trains or has toggled leave the
    syncs, and the others count as toggled.
 
-A layer that returns after all has thus missed its outer steps for a sync or two, and none of its workers' progress.
+A layer that returns after all has thus missed its outer steps for a sync or two, and has lost its slow state.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -47,11 +47,9 @@ class Freezing:
 
     def _observe_parameter(self, runtime: Runtime, p: Tensor) -> None:
         step = runtime.stepped.get(id(p), -1)
-        if step > self._paused.get(id(p), step):
-            if step - self._paused.pop(id(p)) <= 2 * runtime._recent_steps:
-                self.toggled.add(p)
-            else:
-                self.toggled.discard(p)
+        has_returned = step > self._paused.get(id(p), step)
+        if has_returned and step - self._paused.pop(id(p)) <= 2 * runtime._recent_steps:
+            self.toggled.add(p)
         if step >= 0 and not p.requires_grad:  # it is negative unless this worker has trained the parameter
             self._paused[id(p)] = step
 

@@ -165,7 +165,7 @@ class OuterLoop(EnclosingRuntime):
         """Initialize the global parameters x[t,0] from the current parameters."""
         self.shards.assign(self.trained_parameters())
         for p in self.trained_parameters():
-            self._restart_parameter(p, overwritten=False)
+            self._restart_parameter(p, forget=False)
         super().start()
 
     # One sync: lines 6 and 2, then lines 7 and 8 ----------------------------------------------------------------------
@@ -175,7 +175,7 @@ class OuterLoop(EnclosingRuntime):
         slices, restarted = self._next_rows(count)
         sync = self._average(slices, restarted, uncompressed)  # line 6
         for p in restarted:
-            self._restart_parameter(p, overwritten=self._is_overwritten(p))
+            self._restart_parameter(p, forget=True)
         self._reset_inner_state([*slices, *restarted])  # line 2, for the next period
         self.pending_syncs += (replace(sync, plain=self._skips_outer_optimizer),)
         self.steps_since_sync = 0
@@ -268,14 +268,6 @@ class OuterLoop(EnclosingRuntime):
     def _reset_inner_state(self, parameters: Collection[Tensor]) -> None:
         treat_inner_state(self, self.inner_buffers, parameters)
 
-    def set_synced(self, parameters: Sequence[Tensor]) -> None:
-        """See :class:`Runtime`. The owned ranges of a parameter that leaves no longer keep their bucket's vector."""
-        for p in set(self.synced).difference(parameters):
-            for key in self._residual_keys:
-                if isinstance(ranges := self.state.get(p, {}).get(key), dict):
-                    self.state[p][key] = {at: x.clone() for at, x in ranges.items()}
-        super().set_synced(parameters)
-
     def _is_overwritten(self, p: Tensor) -> bool:
         return self.externally_modified and p in self.overwritten
 
@@ -296,9 +288,9 @@ class OuterLoop(EnclosingRuntime):
     def _buckets(self, slices: Slices) -> Iterable[Bucket]:
         return buckets(as_one_group(self.trained_groups()), self.bucket_numel, slices)
 
-    def _restart_parameter(self, p: Tensor, overwritten: bool) -> None:
-        """Make a parameter's values its global parameters; if overwritten, forget its momentum and its residuals."""
-        if overwritten:
+    def _restart_parameter(self, p: Tensor, forget: bool) -> None:
+        """Make a parameter's values its global parameters. With ``forget``, drop its momentum and its residuals."""
+        if forget:
             for name in ("anchor", "outer", *self._residual_keys):
                 self.state[p].pop(name, None)
         if self._has_anchors:

@@ -1,12 +1,14 @@
 """A layer that is frozen for good takes no further outer step, and one that is toggled goes on syncing."""
 
+from functools import partial
+
 import pytest
 import torch
 from torch import nn
 
 from lightning_slowmo import Engine, Lean, SlowMo
 from lightning_slowmo.checkpoints import checkpoint as checkpoints
-from tests.algorithms.presets import configured
+from tests.algorithms.presets import DISTINCT_PRESETS, configured, optimizer_for
 from tests.engine.combinations import Files
 from tests.engine.small_loop import equal
 from tests.on_workers import simulate, taking_turns
@@ -16,16 +18,17 @@ pytestmark = pytest.mark.core
 
 OUTER_STEPS = "slowmo", "lean", "diloco, compressed", "slowmo, overlapped in fragments", "noloco"
 OTHERS = "osgp", "choco_sgd", "slowmo_osgp", "slowmo over allreduce"
+HALF_MOMENTUM = partial(torch.optim.SGD, momentum=0.5)
 
 
 class Run:
     """Two layers in a loop that defers its outer steps to the next batch, as the Trainer does."""
 
-    def __init__(self, workers, algorithm):
+    def __init__(self, workers, algorithm, optimizer=HALF_MOMENTUM):
         torch.manual_seed(0)
         self.net = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 4))
         self.layer, self.rank, self.steps = self.net[0], workers.rank, 0
-        self.optimizer = torch.optim.SGD(self.net.parameters(), 0.05, momentum=0.5)
+        self.optimizer = optimizer(self.net.parameters(), lr=0.05)
         self.engine = Engine(algorithm, [self.optimizer], workers, self.net, defer_outer_step=True)
 
     def train(self, steps, before_forward=bool):
@@ -111,6 +114,40 @@ def test_a_layer_that_returns_soon_leaves_the_syncs_only_once(workers, case):
         was_synced = is_synced
     assert absences <= 1
     assert was_synced
+
+
+@taking_turns(2, each=["slowmo", "lean"])
+def test_a_toggled_layer_stays_so_after_a_long_pause(workers, case):
+    run = Run(workers, configured(case))
+    run.train(34, lambda: run.layer.requires_grad_(run.steps in (0, 2, 30)))
+    assert run.engine.replica.freezing.toggled == {*run.layer.parameters()}
+
+
+@taking_turns(2, each=[*DISTINCT_PRESETS, "slowmo, compressed between", "qprsgd with feedback"])
+def test_a_layer_that_has_left_the_syncs_has_no_slow_state_and_can_return(workers, case):
+    run = Run(workers, configured(case), optimizer_for(case))
+    run.train(36, lambda: run.layer.requires_grad_(run.steps < 12))
+    (runtime,) = run.engine.runtimes
+    kept = {key for part in runtime.with_bases() for p in run.layer.parameters() for key in part.state[p]}
+    assert kept == ({"v"} if case == "apmsqueeze" else set())
+    run.train(8, run.layer.requires_grad_)
+    assert not runtime.in_lockstep or equal(workers, run.layer.weight)
+    run.engine.finish()
+    assert equal(workers, run.layer.weight)
+
+
+@taking_turns(2, each=["slowmo", "lean", "diloco, compressed", "noloco", "osgp"])
+def test_no_earlier_progress_moves_a_layer_that_returns_with_other_weights(workers, case):
+    def in_two_groups(parameters, lr):
+        weight, bias, *others = parameters
+        return torch.optim.Adam([{"params": [weight, bias]}, {"params": others}], lr)
+
+    run = Run(workers, configured(case), in_two_groups)
+    run.train(32, lambda: run.layer.requires_grad_(run.steps < 12))
+    nn.init.ones_(run.layer.weight)
+    run.optimizer.param_groups[0]["lr"] = 0.0
+    run.train(16, run.layer.requires_grad_)
+    torch.testing.assert_close(run.layer.weight, torch.ones(4, 4))
 
 
 @taking_turns(2, each=["slowmo", "lean", "slowmo over allreduce"])

@@ -477,8 +477,8 @@ FAULTS = {
     ),
     "a_toggled_layer_counts_as_frozen_for_good": Fault(
         "lightning_slowmo/engine/freezing.py",
-        "                self.toggled.add(p)\n",
-        "                pass\n",
+        "            self.toggled.add(p)\n",
+        "            pass\n",
         "tests/engine/test_freezing.py::test_freezing_a_layer_between_its_steps_or_for_each_validation_changes_nothing",
     ),
     "a_zero_of_one_worker_is_a_zero_of_the_average": Fault(
