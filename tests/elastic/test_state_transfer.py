@@ -117,7 +117,10 @@ def test_workers_may_unfreeze_layers_at_any_time(pool, in_optimizer):
         note, wait = await_steps(40)
         ends = [pool.submit(worker, 23, 10**5, note)]  # until another one ends
         wait()
-        ends += [pool.submit(worker, at, 150) for at in (31, 1000)]
+        note, wait = await_steps(2)
+        ends.append(pool.submit(worker, 10**5, 10**5, note))
+        wait()  # or else the run could end before this one has joined
+        ends.append(pool.submit(worker, 31, 150))
         nets = [end.result(100) for end in ends]
     assert nets[0].sums == nets[1].sums == nets[2].sums
     assert abs(nets[0].sums[0] - Net().sums[0]) > 0.1
