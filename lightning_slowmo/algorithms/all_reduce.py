@@ -247,7 +247,7 @@ class CompressedGradients(AveragedGradients):
             generator = bucket_generator(0, self, bucket, self.exchanges)
             bucket.write(all_gather_mean(workers, self.compressor, x, bucket.sizes, generator).mul_(self.loss_scale))
         self.exchanges += 1
-        if residuals and wait_for(launch_finite_check(gradients)):  # a message may have overflowed
+        if self.error_feedback and wait_for(launch_finite_check(gradients)):  # a message may have overflowed
             self._staged = {p: Staged(e, p.grad, p.grad._version) for p, e in residuals.items() if p.grad is not None}
 
     def _residual(self, p: Tensor, earlier: Mapping[Tensor, Staged]) -> Tensor:

@@ -59,7 +59,7 @@ def curves(problems: Sequence[Problem], metrics: Sequence[str], link: Network) -
     for problem, metric in zip(problems, metrics, strict=True):
         swept = {key: sweep.values for key, sweep in sweeps(problem).items() if key != STRATEGY}
         for group in problem.groups:
-            row = {"data": group.record.data, "model": group.record.model, "row": problem.name(group)}
+            row: dict[str, Any] = {"data": group.record.data, "model": group.record.model, "row": problem.name(group)}
             row |= {key: values.get(group) for key, values in swept.items()}
             for run in group.runs:
                 points = _points(group, run, {metric, *problem.also, *TRAINING_LOSSES}, link)
