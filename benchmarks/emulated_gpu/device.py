@@ -26,7 +26,7 @@ from torch.utils._python_dispatch import TorchDispatchMode, _pop_mode, _push_mod
 
 from lightning_slowmo.communication.buckets import on_device
 from lightning_slowmo.communication.transfer import Job
-from lightning_slowmo.communication.wait_clock import WAITS
+from lightning_slowmo.communication.wait_clock import WaitClock
 
 CARD = torch.device("cuda", 3)
 """Not GPU 0, which is the current device of every new thread, and would hide a missing ``set_device``."""
@@ -274,10 +274,12 @@ class Pretend(TorchDispatchMode):
         changed["cuda.get_device_capability"] = lambda device: (8, 0)
         changed["cuda._sleep"] = lambda cycles: None
         changed["cuda.is_current_stream_capturing"] = lambda: False
+        changed["cuda.get_rng_state"] = lambda device: torch.get_rng_state()  # it draws with the CPU's generator
+        changed["cuda.set_rng_state"] = lambda state, device: torch.set_rng_state(state)
         changed["cuda.current_stream"] = lambda device: device
         changed["cuda.set_device"] = lambda device: card.current_devices.update({current_thread(): device})
         self.patches = [patch(f"torch.{name}", value) for name, value in changed.items()]
-        self.patches.append(patch.object(WAITS, "recorder", None))  # one of this GPU must not outlive it
+        self.patches.append(patch.object(WaitClock, "active", None))  # one of this GPU must not outlive it
         run = Job.run
 
         def run_on_this_gpu(job: Job) -> None:  # a dispatch mode belongs to one thread

@@ -6,11 +6,14 @@ A forked loader's worker aborts if it garbage-collects an event, so whatever hol
 
 import os
 import time
-from collections import deque
+from dataclasses import dataclass
 from math import nan
-from typing import NamedTuple
+from typing import Literal
 
 import torch
+
+type Kind = Literal["own", "tensors", "elsewhere", "overlapped"]
+"""What a wait is for: this package's messages or tensors, or another collective, whose caller blocks or need not."""
 
 
 class Mark:
@@ -29,58 +32,54 @@ class Mark:
         """Whether its time is known."""
         return self.event is None or self.event.query()
 
+    def since(self, other: Mark) -> float:
+        """Return the seconds by which it follows another mark: 0 if it does not, and NaN until both are reached."""
+        if self.event and other.event:
+            return max(other.event.elapsed_time(self.event) / 1e3, 0.0) if self.is_reached and other.is_reached else nan
+        return max(self.wall - other.wall, 0.0)
 
-class Span(NamedTuple):
-    """The time between two marks of one device. Its durations are NaN while a mark is missing or not reached."""
 
-    start: Mark | None
-    end: Mark | None
+@dataclass
+class Wait:
+    """A time in which a thread or a stream waits for other ranks. It has no end while it lasts."""
 
-    @property
-    def has_ended(self) -> bool:
-        """Whether both times are known."""
-        return all(mark is not None and mark.is_reached for mark in self)
+    start: Mark
+    end: Mark | None = None
+    kind: Kind = "own"
 
     @property
     def seconds(self) -> float:
-        """Its duration."""
-        start, end = self
-        if not (start and end and self.has_ended):
-            return nan
-        if start.event and end.event:
-            return max(start.event.elapsed_time(end.event) / 1e3, 0.0)
-        return max(end.wall - start.wall, 0.0)
+        """Its duration; NaN until that is known."""
+        return self.end.since(self.start) if self.end else nan
 
     @property
     def idle(self) -> float:
-        """Its duration as a wait. On a CPU, that excludes the time for which any thread has kept the cores busy.
+        """Its duration, on a CPU without the time for which any thread has kept the cores busy.
 
-        On a GPU, the kernels that were queued before the wait precede its start.
+        One busy core suffices in an overlapped wait, because it may be the caller's.
         """
-        start, end = self
-        if not (start and end) or start.event:
+        if self.end is None or self.end.event:
             return self.seconds
-        return max(self.seconds - (end.cpu - start.cpu) / (os.process_cpu_count() or 1), 0.0)
+        cores = 1 if self.kind == "overlapped" else os.process_cpu_count() or 1
+        return max(self.seconds - (self.end.cpu - self.start.cpu) / cores, 0.0)
 
 
-class Tally:
-    """Adds up waits, and keeps only those that a GPU has yet to finish."""
+class Waits(list[Wait]):
+    """Waits of one device that have yet to be counted. They may overlap, and any thread may append one."""
 
-    def __init__(self) -> None:
-        self._seconds = 0.0
-        self._pending: deque[Span] = deque()
+    _counted_until: Mark | None = None
 
-    def add(self, wait: Span) -> None:
-        """Add a wait."""
-        self._add_ended()
-        self._pending.append(wait)
-
-    @property
-    def seconds(self) -> float:
-        """The sum of the waits that have ended."""
-        self._add_ended()
-        return self._seconds
-
-    def _add_ended(self) -> None:
-        while self._pending and self._pending[0].has_ended:
-            self._seconds += self._pending.popleft().idle
+    def take(self, until: Mark) -> list[Wait]:
+        """Remove the ended waits that have begun before a mark, and return the parts that no earlier one covers."""
+        waits, parts = self.copy(), []
+        del self[: len(waits)]
+        for wait in sorted(waits, key=lambda each: each.start.wall):
+            if wait.start.wall > until.wall or not (wait.end and wait.end.is_reached):
+                self.append(wait)
+                continue
+            if self._counted_until and self._counted_until.since(wait.start):
+                wait = Wait(self._counted_until, wait.end, wait.kind)
+            if wait.seconds > 0:
+                parts.append(wait)
+                self._counted_until = wait.end
+        return parts

@@ -1,7 +1,7 @@
-"""Times the collectives that the user's code, or Lightning's, runs between all processes, and announces them.
+"""Announces the collectives that the user's code, or Lightning's, runs between all processes.
 
 Every function of ``torch.distributed``, however it was imported, calls a method of ``ProcessGroup``, so these methods
-and ``Work.wait`` are wrapped while there is a listener or a timer.
+and ``Work.wait`` are wrapped while there is a listener.
 
 A listener that waits must be called on all ranks or on none. Collectives that C++ or a compiled graph launches are not
 seen, and one rank may run eagerly what another has compiled. So compiled functions and backward passes call none.
@@ -14,14 +14,14 @@ made asynchronous too, so that no rank meets before it.
 
 ``new_group()`` counts as a blocking collective, because all ranks must call it.
 
-Patches these methods and functions while several workers train.
+Patches these methods and functions while local steps track skipped steps.
 """
 
 import sys
 import warnings
 from collections.abc import Callable, Collection, Iterator
 from concurrent.futures import Future
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from functools import partial
 from itertools import count
 from operator import attrgetter
@@ -36,7 +36,6 @@ import torch.distributed as dist
 
 from lightning_slowmo.attributes import SharedPatches
 from lightning_slowmo.communication import process_groups
-from lightning_slowmo.communication.wait_clock import WAITS
 
 METHODS = (
     *("allreduce", "allreduce_coalesced", "reduce", "broadcast", "barrier"),
@@ -99,7 +98,6 @@ class Listener(Protocol):
 
 _listeners: list[tuple[Listener, int, ref[Any]]] = []  # with their threads and groups
 _before_wait: WeakKeyDictionary[Any, tuple[Listener, str, int]] = WeakKeyDictionary()  # by work
-_timed_works: WeakSet[Any] = WeakSet()
 
 
 def is_listening() -> bool:
@@ -161,35 +159,20 @@ def _announced(name: str, collective: Callable[..., Any]) -> Callable[..., Any]:
         blocking = [each for each in (*args, *kwargs.values()) if getattr(each, "asyncOp", None) is False]
         is_join = bool(blocking and _listeners) and name == "allreduce" and _announce_join_round()
         if group in own_groups or not (listener := _listener_of(group)):
-            return _launch_timed(collective, group, *args, **kwargs)
+            return collective(group, *args, **kwargs)
         blocks = bool(blocking) and not is_join
         if is_join:
             blocking[0].asyncOp = True  # dist.all_reduce still waits for the work
         if blocks and _is_first_of_its_call():
             listener.before_collective(JOIN_END if _caller_among(["_sync_final_model"]) else name, group)
         listener.launched += 1
-        work = _launch_timed(collective, group, *args, **kwargs)
+        work = collective(group, *args, **kwargs)
         is_lazy = "reduce_scatter" in name or "coalesced" in name  # over gloo, these complete only within their wait
         if not blocks and not is_lazy and work is not None:
             _before_wait[work] = listener, JOIN if is_join else name, listener.launched
         return work
 
     return announced
-
-
-def _launch_timed(collective: Callable[..., Any], group: Any, *args: Any, **kwargs: Any) -> Any:
-    """Launch a collective. If it is another's between the workers, its launch and its work's wait count as waits.
-
-    NCCL queues a blocking collective on the training's stream, and returns no work.
-    """
-    with WAITS.expecting_collectives() if group is dist.group.WORLD else nullcontext():
-        if group in own_groups or not (WAITS.recorder and WAITS.recorder.spans_workers(group)):
-            return collective(group, *args, **kwargs)
-        with WAITS.waiting_elsewhere():
-            work = collective(group, *args, **kwargs)
-    if work is not None:
-        _timed_works.add(work)
-    return work
 
 
 def _announced_group(create: Callable[..., Any]) -> Callable[..., Any]:
@@ -241,8 +224,7 @@ def _watched(wait: Callable[..., Any]) -> Callable[..., Any]:
             listener, name, number = _before_wait.pop(work)
             if any(each is listener and thread == get_ident() for each, thread, _ in _listeners):
                 listener.before_wait(name, number, work)
-        with WAITS.waiting_elsewhere() if work in _timed_works else nullcontext():
-            return wait(work, *args, **kwargs)
+        return wait(work, *args, **kwargs)
 
     return watched
 

@@ -1,191 +1,158 @@
-"""The one count of this process's waits for other ranks: in this package, and in the other collectives of a step.
+"""The clock that splits a process's steps into computing and waiting, under local steps and under ``quantized``.
 
-A collective that C++ or a compiled graph launches cannot be timed. It still shows in the default process group's
-sequence number, so that a measurement knows when it is incomplete.
+There is one rule for a wait that it cannot time: the wait counts as computing, and the clock notes its name.
 """
 
-import os
-import time
-from collections.abc import Collection, Iterable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
-from threading import RLock, get_ident, local
-from typing import Any
+from operator import add
+from threading import get_ident, local
+from typing import ClassVar
+from weakref import WeakSet
 
+import numpy as np
 import torch
-import torch.distributed as dist
 
-from lightning_slowmo.communication.marks import Mark, Span, Tally
+from lightning_slowmo.communication.marks import Mark, Wait, Waits
+
+TIMES = np.dtype({"names": ["computing", "in_flight", "paused"], "formats": ["f4"] * 3, "itemsize": 16})
+"""What a process sends of an interval. A control message carries these bytes as two float64 numbers."""
 
 
 @dataclass
-class Waits:
-    """What a training thread has waited for.
+class Interval:
+    """A part of one process's run. Durations are in seconds.
 
     Attributes:
-        own: the waits in this package.
-        other: the waits in the collectives of the user, of Lightning and of DDP.
-        transfers: on a GPU, the part of ``own`` that was for tensors, which :attr:`WaitClock.in_flight` lacks.
-        buffers: the bytes that DDP has broadcast in its forward passes.
+        steps: its optimizer steps, or a hook's passes.
+        computing: the time that is neither a wait nor a pause.
+        waiting: the time of all waits.
+        sent: the bytes that the process's worker has sent.
+        in_flight: the time for which these were in flight.
+        elsewhere: the part of ``waiting`` that was spent outside this package, which another setting would not save.
+        paused: the time of validations and checkpoints.
+        buffers: the bytes of asynchronous broadcasts, such as DDP's of its buffers.
+        untimed: by name, the waits that cannot be timed; once it is measured, at most one per step.
     """
 
-    own: Tally = field(default_factory=Tally)
-    other: Tally = field(default_factory=Tally)
-    transfers: Tally = field(default_factory=Tally)
+    steps: int = 0
+    computing: float = 0.0
+    waiting: float = 0.0
+    sent: int = 0
+    in_flight: float = 0.0
+    elsewhere: float = 0.0
+    paused: float = 0.0
     buffers: int = 0
+    untimed: Counter[str] = field(default_factory=Counter)
 
-
-class WaitRecorder:
-    """Gets the waits of the thread that has created it, from :meth:`activate` until another recorder is activated.
-
-    Args:
-        device: the device that trains.
-        ranks: a global rank of each worker. A collective that lacks one of them does not count as a wait.
-
-    Attributes:
-        stream: the stream that trains; None on a CPU.
-    """
-
-    def __init__(self, device: torch.device, ranks: Collection[int]) -> None:
-        self.waits = Waits()
-        self.stream: torch.cuda.Stream | None = None
-        self._device = device
-        self._ranks = frozenset(ranks)
-        self._thread = get_ident()
-
-    def activate(self) -> None:
-        """Take the waits from now on."""
-        WAITS.recorder = self
-        if self._device.type == "cuda":
-            self.stream = torch.cuda.current_stream(self._device)
-
-    def close(self) -> None:
-        """Take no further waits, and drop the marks."""
-        if WAITS.recorder is self:
-            WAITS.recorder = None
-        self.waits = Waits()
+    def __add__(self, other: Interval) -> Interval:
+        """Return the sum of two intervals."""
+        return Interval(*map(add, vars(self).values(), vars(other).values(), strict=True))
 
     @property
-    def is_recording(self) -> bool:
-        """Whether a wait of the calling thread counts now. A CUDA graph must not capture a mark."""
-        return get_ident() == self._thread and (self.stream is None or not torch.cuda.is_current_stream_capturing())
-
-    def spans_workers(self, group: Any) -> bool:
-        """Return whether a process group has a rank of each worker."""
-        return self._ranks <= dist.distributed_c10d._world.pg_group_ranks.get(group, {}).keys()
-
-
-class _OfThread(local):
-    is_waiting = False
-    blocked = 0.0
+    def times(self) -> np.ndarray:
+        """An array of one record of :data:`TIMES`."""
+        times = np.zeros(1, TIMES)
+        times[0] = self.computing, self.in_flight, self.paused
+        return times
 
 
 class WaitClock:
-    """The waits of this process.
+    """Records the waits of the thread that has created it, from :meth:`begin` until another model's clock begins.
 
     Attributes:
-        recorder: the active recorder.
-        pauses: the number of validations and checkpoints that :meth:`note_pause` has announced.
+        active: the clock that has begun last.
+        is_paused: whether a validation or a checkpoint has interrupted the training since then.
+        gpu: the device that trains, unless that is the CPU.
+        current: the interval that gets the counts of bytes and of untimed waits.
+        waits: the training's waits, on its device.
+        transfers: the times in which a thread has waited for tensors, unless it also waited for a GPU's kernels.
     """
 
-    def __init__(self) -> None:
-        self.recorder: WaitRecorder | None = None
-        self.pauses = 0
-        self._of_thread = _OfThread()
-        self._lock = RLock()  # a signal handler may wait, too
-        self._transfers = 0
-        self._changed_at = self._in_flight = 0.0
-        self._expected = 0
+    active: ClassVar[WaitClock | None] = None
 
-    @property
-    def blocked(self) -> float:
-        """The seconds for which waits in this package have blocked the calling thread, even while a GPU was busy."""
-        return self._of_thread.blocked
+    def __init__(self, device: torch.device) -> None:
+        self.is_paused = True
+        self.current = Interval()
+        self.waits, self.transfers = Waits(), Waits()
+        self.gpu = device if device.type == "cuda" else None
+        self._thread = get_ident()
+        _clocks.add(self)
 
-    @property
-    def in_flight(self) -> float:
-        """The seconds in which any thread has waited for tensors, except one that also waits for a GPU's kernels."""
-        return self._count_transfers(0)
+    def begin(self) -> None:
+        """Record the waits from now on."""
+        if WaitClock.active not in (self, None):
+            self.current.untimed["another model's syncs"] += 1
+        WaitClock.active, self.is_paused = self, False
 
-    @property
-    def untimed(self) -> int:
-        """A number that grows with each collective of the default group whose wait may be missing."""
-        return _collectives() - self._expected
+    def close(self) -> None:
+        """Record no further waits, and drop the marks."""
+        if WaitClock.active is self:
+            WaitClock.active = None
+        self.waits, self.transfers = Waits(), Waits()
 
-    def note_pause(self) -> None:
-        """Note that a validation or a checkpoint interrupts the training."""
-        self.pauses += 1
+    def mark(self) -> Mark:
+        """Return the time at which the device gets to this point of the calling thread."""
+        return Mark(torch.cuda.current_stream(self.gpu) if self.gpu else None)
 
-    def expect_collective(self) -> None:
-        """Note that the default group will run a collective whose wait is a part of one that is timed."""
-        self._expected += 1
+    def is_recording(self) -> bool:
+        """Return whether the calling thread's waits count. Autograd has threads for GPUs, and a graph takes no mark."""
+        trains = get_ident() == self._thread or torch._C._current_graph_task_id() >= 0
+        return trains and not self.is_paused and not (self.gpu and torch.cuda.is_current_stream_capturing())
 
-    @contextmanager
-    def expecting_collectives(self) -> Iterator[None]:
-        """Note that the waits for the collectives that are launched in this context are timed."""
-        untimed = self.untimed
-        try:
-            yield
-        finally:
-            self._expected = _collectives() - untimed
+    def end_interval(self) -> Interval:
+        """Return the current interval, which :meth:`measure` completes, and start the next."""
+        interval, self.current = self.current, Interval()
+        return interval
 
-    @contextmanager
-    def waiting(self, for_tensors: bool) -> Iterator[None]:
-        """Count this context as a wait in this package."""
-        start, blocked = time.perf_counter(), self.blocked
-        recorder = self._recording()
-        tallies = [recorder.waits.own] if recorder else []
-        transfers = int(for_tensors)
-        if for_tensors and recorder and recorder.stream:
-            tallies.append(recorder.waits.transfers)
-            transfers = 0
-        self._count_transfers(transfers)
-        try:
-            with self._adding_to(tallies, recorder.stream) if recorder else nullcontext():
-                yield
-        finally:
-            self._count_transfers(-transfers)
-            self._of_thread.blocked = blocked + time.perf_counter() - start
-
-    def waiting_elsewhere(self) -> AbstractContextManager[None]:
-        """Return a context that counts as a wait in another collective of the step."""
-        recorder = self._recording()
-        return self._adding_to([recorder.waits.other], recorder.stream) if recorder else nullcontext()
-
-    def _recording(self) -> WaitRecorder | None:
-        """Return the recorder of a wait that begins now, unless it is within another."""
-        recorder = self.recorder
-        return recorder if recorder and not self._of_thread.is_waiting and recorder.is_recording else None
-
-    @contextmanager
-    def _adding_to(self, tallies: Iterable[Tally], stream: torch.cuda.Stream | None) -> Iterator[None]:
-        start = Mark(stream)
-        self._of_thread.is_waiting = True
-        try:
-            yield
-        finally:
-            self._of_thread.is_waiting = False
-        wait = Span(start, Mark(stream))
-        for tally in tallies:
-            tally.add(wait)
-
-    def _count_transfers(self, change: int) -> float:
-        with self._lock:
-            now = time.perf_counter()
-            if self._transfers:
-                self._in_flight += now - self._changed_at
-            self._transfers += change
-            self._changed_at = now
-            return self._in_flight
+    def measure(self, interval: Interval, start: Mark, end: Mark) -> None:
+        """Give an interval the times between two marks. A wait that has not ended counts in a later interval."""
+        interval.in_flight = sum(transfer.seconds for transfer in self.transfers.take(end))
+        for wait in self.waits.take(end):
+            idle = wait.idle
+            interval.waiting += idle
+            if wait.kind == "tensors" and self.gpu:
+                interval.in_flight += idle
+            elif wait.kind in ("elsewhere", "overlapped"):
+                interval.elsewhere += idle
+        interval.computing = end.since(start) - interval.waiting
+        if interval.untimed:
+            interval.untimed &= Counter(dict.fromkeys(interval.untimed, max(interval.steps, 1)))
 
 
-def _collectives() -> int:
-    """Return the number of operations of the default process group so far; 0 if there is none, or it does not count."""
+_clocks: WeakSet[WaitClock] = WeakSet()
+_of_thread = local()
+
+
+def note_pause() -> None:
+    """Note that a validation or a checkpoint interrupts the training of all models."""
+    for clock in _clocks:
+        clock.is_paused = True
+
+
+def blocked_seconds() -> float:
+    """Return for how long waits in this package have blocked the calling thread, even while a GPU was busy."""
+    return getattr(_of_thread, "blocked", 0.0)
+
+
+@contextmanager
+def waiting(for_tensors: bool) -> Iterator[None]:
+    """Count this context as a wait in this package."""
+    blocked = blocked_seconds()
+    clock = WaitClock.active if WaitClock.active and not WaitClock.active.is_paused else None
+    on_host = wait = Wait(Mark(), kind="tensors" if for_tensors else "own")
+    of_training = clock if clock and clock.is_recording() else None
+    if of_training and of_training.gpu:
+        wait = Wait(of_training.mark(), kind=wait.kind)
     try:
-        return dist.group.WORLD._get_sequence_number_for_group()  # type: ignore[union-attr]
-    except AttributeError, RuntimeError:
-        return 0
-
-
-WAITS = WaitClock()
-os.register_at_fork(after_in_child=WAITS.__init__)  # type: ignore[misc]  # another thread may hold the lock
+        yield
+    finally:
+        on_host.end = Mark()
+        _of_thread.blocked = blocked + on_host.seconds
+    if of_training:
+        wait.end = wait.end or of_training.mark()
+        of_training.waits.append(wait)
+    if clock and for_tensors and wait is on_host:
+        clock.transfers.append(wait)

@@ -13,7 +13,7 @@ from threading import Event, Thread, current_thread, get_ident
 from typing import Any, NamedTuple
 
 from lightning_slowmo.communication.store import StoreTimeout, call_within
-from lightning_slowmo.communication.wait_clock import WAITS
+from lightning_slowmo.communication.wait_clock import waiting
 from lightning_slowmo.communication.watchdog import _store_timeout, best_effort
 
 log = logging.getLogger("lightning.pytorch")
@@ -70,7 +70,7 @@ def waiting_for(what: str, in_flight: bool = False) -> Iterator[None]:
     """
     _waits[get_ident()] = Wait(what, time.monotonic())
     try:
-        with WAITS.waiting(in_flight):
+        with waiting(in_flight):
             yield
     finally:
         _waits.pop(get_ident(), None)

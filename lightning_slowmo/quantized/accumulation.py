@@ -4,6 +4,7 @@ import weakref
 from collections.abc import Iterable
 from functools import partial
 
+import torch
 from lightning_utilities.core.rank_zero import rank_zero_warn
 from torch import Tensor
 from torch.utils.hooks import RemovableHandle, unserializable_hook
@@ -35,6 +36,7 @@ class AccumulationWatch:
             self._handle.remove()
             self._handle = None
 
+    @torch.compiler.disable
     def _before_accumulation(self, reference: weakref.ref[Tensor], version: int, _: Tensor) -> None:
         self.release()
         matrix = reference()

@@ -13,7 +13,6 @@ from torch.futures import Future
 from torch.nn import Module
 from torch.nn.parallel import DistributedDataParallel
 
-from lightning_slowmo.communication.wait_clock import WAITS
 from lightning_slowmo.costs.bucket_sizes import bucket_numel, gpu_bucket_limits
 from lightning_slowmo.profiling import labelled
 from lightning_slowmo.quantized.accumulation import AccumulationWatch
@@ -25,6 +24,7 @@ from lightning_slowmo.runtime.model_tensors import embedding_tables
 from lightning_slowmo.runtime.report import SyncReport
 
 
+@torch.compiler.disable  # a compiled step may call backward(), and with it this hook
 def quantized_all_reduce(hook: QuantizedHook, bucket: dist.GradBucket) -> Future[Tensor]:
     """Launch the all-reduce of a bucket, and return its future."""
     with labelled("quantized_all_reduce"):
@@ -152,8 +152,8 @@ class QuantizedHook(TimedHook):
             self._choose()
             static_graph = getattr(self._model(), "static_graph", False)
             self._all_reduce.begin_pass(self.passes, passes_before_rebuild=2 if static_graph else 1)
-            if getattr(self._model(), "find_unused_parameters", False):
-                WAITS.expect_collective()  # of the used parameters, which DDP launches with the last bucket
+            if (timer := self._all_reduce.timer) and getattr(self._model(), "find_unused_parameters", False):
+                timer.clock.current.untimed["allreduce"] -= 1  # DDP's of the used parameters ends with the last bucket
             self.passes += 1
             self._count += 1
 
@@ -197,6 +197,8 @@ def bucket_options(module: Module, given: Mapping[str, Any]) -> dict[str, Any]:
     """Return the arguments of DDP for the buckets that suit the hook; none if those ``given`` have a size."""
     trained = reduced_parameters(module)
     if given.get("bucket_cap_mb") or given.get("bucket_cap_mb_list") or not trained:  # without any, DDP has an error
+        return {}
+    if torch._dynamo.utils.get_optimize_ddp_mode() == "python_reducer":  # DDP must get as far as the hook's refusal
         return {}
     lengths = [p.numel() for p in trained]
     megabytes = trained[0].itemsize / 2**20

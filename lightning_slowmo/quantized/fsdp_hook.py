@@ -26,7 +26,6 @@ from torch.nn import Module
 from lightning_slowmo.attributes import temporarily
 from lightning_slowmo.checks import check
 from lightning_slowmo.communication.layout import local_shard
-from lightning_slowmo.communication.wait_clock import WAITS
 from lightning_slowmo.quantized.advice import warn_if_mostly_vectors
 from lightning_slowmo.quantized.bucket_all_reduce import log_first_line
 from lightning_slowmo.quantized.fsdp_buckets import Bucket, Usage, make_buckets, parameters_by_unit
@@ -303,7 +302,6 @@ class QuantizedFSDPHook(TimedHook):
             torch.cuda.current_stream(stream.device).wait_stream(stream)
 
     @torch.no_grad()
-    @WAITS.expecting_collectives()  # the wait for the buckets covers theirs
     def _finish_pass(self) -> None:
         """Collective: complete the all-reduce at the end of a backward pass.
 
@@ -412,6 +410,7 @@ def _after_backward(function: Callable[[], None]) -> None:
             "set_manual_backward_finalization(True), and accumulate gradients with the hook's no_sync()."
         )
 
+    @torch.compiler.disable
     def call_unless_nested() -> None:
         if node := torch._C._current_autograd_node():  # a reentrant activation checkpoint has run this pass
             node.register_hook(lambda *_: _after_backward(function))
@@ -426,6 +425,7 @@ def _weakly(method: Callable[..., None]) -> Callable[..., None]:
     """Wrap a method without keeping its object alive: the garbage collector misses cycles through a tensor's hooks."""
     reference = WeakMethod(method)
 
+    @torch.compiler.disable
     def call(*arguments: Any) -> None:
         if alive := reference():
             alive(*arguments)

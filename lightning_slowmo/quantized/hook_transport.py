@@ -20,8 +20,9 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.futures import Future
 
+from lightning_slowmo.communication.collective_hooks import ignoring_collectives
 from lightning_slowmo.communication.direct import receive_and_send
-from lightning_slowmo.communication.marks import Mark, Span
+from lightning_slowmo.communication.marks import Mark, Wait
 from lightning_slowmo.communication.process_groups import TIMEOUT, SyncError, _backend_of, _new_all_to_all_subgroup
 from lightning_slowmo.communication.sockets import keep_connections_alive
 from lightning_slowmo.communication.transfer import start_thread_pool
@@ -39,10 +40,9 @@ class Tail:
 
     start: Mark
 
-    def measure(self, end: Mark | None) -> tuple[float, float]:
-        """Return the seconds of waiting, and those of the last bucket's transfer, given when all have arrived."""
-        span = Span(self.start, end)
-        return span.idle, span.seconds
+    def measure(self, end: Mark) -> tuple[list[Wait], float]:
+        """Return the waits, and the seconds of the last bucket's transfer, given when all have arrived."""
+        return [Wait(self.start, end)], end.since(self.start)
 
 
 @dataclass
@@ -55,12 +55,11 @@ class TailOnGPU(Tail):
     """
 
     queue_end: Mark
-    exchanges: list[Span] = field(default_factory=list)
+    exchanges: list[Wait] = field(default_factory=list)
 
-    def measure(self, end: Mark | None) -> tuple[float, float]:
+    def measure(self, end: Mark) -> tuple[list[Wait], float]:
         """Count only the earlier buckets and the exchanges."""
-        transfer = sum(exchange.seconds for exchange in self.exchanges)
-        return Span(self.start, self.queue_end).seconds + transfer, transfer
+        return [Wait(self.start, self.queue_end), *self.exchanges], sum(each.seconds for each in self.exchanges)
 
 
 class CollectivePeers:
@@ -70,7 +69,7 @@ class CollectivePeers:
         timed: if it is a list, gets the time of each exchange on the current stream.
     """
 
-    timed: list[Span] | None = None
+    timed: list[Wait] | None = None
 
     def __init__(self, group: Any) -> None:
         self.group = group
@@ -81,6 +80,7 @@ class CollectivePeers:
         """Collective: send row i to rank i; row j of the result is from rank j."""
         return self._uneven_all_to_all(rows, self.size)
 
+    @ignoring_collectives()
     def _uneven_all_to_all(self, rows: Tensor, senders: int) -> Tensor:
         """Collective: send rows to the first ranks, and receive one from each of the first ``senders``."""
         received = rows.new_empty((senders, *rows.shape[1:]))
@@ -91,7 +91,7 @@ class CollectivePeers:
             stream = torch.cuda.current_stream(rows.device)
             start = Mark(stream)
             self._exchange(rows, received)
-            self.timed.append(Span(start, Mark(stream)))
+            self.timed.append(Wait(start, Mark(stream)))
         return received
 
     def _rows_per_rank(self, rows: Tensor) -> list[int]:
@@ -149,7 +149,7 @@ class Transport:
         worker: the index of this process's worker; 0 if it sends nothing to other workers.
         workers: the number of workers.
         sent: the bytes that this worker has sent to other workers, with all its processes.
-        finished: the :meth:`mark` at which the jobs before the latest flush have ended.
+        finished: the time at which the jobs before the latest flush have ended.
     """
 
     lags = 1
@@ -218,14 +218,11 @@ class Transport:
             pipeline.flush()
         self._mark_end()
 
-    def mark(self) -> Mark:
-        """Return the time at which the training gets to this point."""
-        return Mark(torch.cuda.current_stream(self.device))
-
     def begin_tail(self) -> Tail:
         """Time the exchanges of the jobs that are launched from now on, until :meth:`end_tail`."""
         of_node, of_link = hook_streams(self.device)
-        tail = TailOnGPU(self.mark(), queue_end=Mark(of_link if self._overlaps else of_node))
+        start = Mark(torch.cuda.current_stream(self.device))
+        tail = TailOnGPU(start, queue_end=Mark(of_link if self._overlaps else of_node))
         _, across = self._peers
         across.timed = tail.exchanges
         return tail
@@ -267,13 +264,9 @@ class ThreadedTransport(Transport):
         """Let the threads end after the jobs that are queued."""
         self._threads.shutdown(wait=False)
 
-    def mark(self) -> Mark:
-        """Return the time."""
-        return Mark()
-
     def begin_tail(self) -> Tail:
         """Return the tail that begins now."""
-        return Tail(self.mark())
+        return Tail(Mark())
 
     def _mark_end(self) -> None:
         """Leave that to the threads."""
@@ -305,7 +298,7 @@ class ThreadedTransport(Transport):
             future.set_exception(error)  # type: ignore[arg-type]
         else:
             with self._lock:
-                self.sent, self.finished = self.sent + sent, self.mark()
+                self.sent, self.finished = self.sent + sent, Mark()
             future.set_result(None)
 
 

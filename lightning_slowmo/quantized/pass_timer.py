@@ -1,18 +1,16 @@
-"""Times the backward passes of a hook, and exchanges the durations between the processes.
+"""Gives the clock the backward passes of a hook, and exchanges their times between the processes.
 
 A pass waits from the launch of its last bucket until all buckets have arrived, except while it encodes and decodes
-them. Its interval begins with the end of the previous pass, and has the waits in other collectives since then. A GPU's
-times are read some passes later. The durations of several passes are one small job of the transport, for which no pass
-waits.
+them. Its interval begins with the end of the previous pass. A GPU's times are read some passes later. The durations of
+several passes are one small job of the transport, for which no pass waits.
 """
 
 import socket
 from collections import deque
 from collections.abc import Callable, Collection, Sequence
-from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
-from typing import NamedTuple
+from weakref import finalize
 
 import numpy as np
 import torch
@@ -21,14 +19,13 @@ from torch import Tensor
 from torch.futures import Future
 
 from lightning_slowmo.communication.buckets import fetched
-from lightning_slowmo.communication.marks import Mark, Span
-from lightning_slowmo.communication.user_collectives import COLLECTIVE_PATCHES
-from lightning_slowmo.communication.wait_clock import WAITS, WaitRecorder, Waits
+from lightning_slowmo.communication.collective_hooks import HookedClock
+from lightning_slowmo.communication.marks import Mark
+from lightning_slowmo.communication.wait_clock import TIMES, Interval
 from lightning_slowmo.quantized.all_reduce import Peers
-from lightning_slowmo.quantized.ddp_waits import DDP_PATCHES
 from lightning_slowmo.quantized.hook_transport import Tail, Transport
 from lightning_slowmo.quantized.pipeline import Stages
-from lightning_slowmo.runtime.time_split import TIMES, Interval, TimeSplit
+from lightning_slowmo.runtime.time_split import TimeSplit
 
 FEW_PASSES, PASSES = 4, 10
 """The passes of one exchange, at first and later. Each exchange costs time, and passes after the last go unreported."""
@@ -42,39 +39,15 @@ ROW = np.dtype([("times", TIMES, PASSES), ("rank", "i4"), ("host", "S60")])
 
 @dataclass
 class Pass:
-    """What is known of a pass.
+    """What is known of a pass until it is measured."""
 
-    Attributes:
-        before: the waits in other collectives since the previous pass.
-        follows_pause: whether a validation or a checkpoint has run since then.
-        is_untimed: whether a collective has run since then whose wait is unknown.
-        is_shared: whether another model's pass has run since then.
-        first: the launch of its first bucket.
-        tail: what follows the launch of its last bucket.
-        end: the arrival of all buckets.
-        elements: the elements of all buckets.
-        of_last: the elements of the last bucket.
-        sent: its bytes.
-    """
-
-    before: Waits
-    follows_pause: bool
-    is_untimed: bool
-    is_shared: bool
-    first: Mark | None = None
-    tail: Tail | None = None
-    end: Mark | None = None
+    interval: Interval
+    counts: bool  # False after a validation or a checkpoint
+    first: Mark | None = None  # the launch of its first bucket
+    tail: Tail | None = None  # what follows the launch of its last bucket
+    end: Mark | None = None  # the arrival of all buckets
     elements: int = 0
-    of_last: int = 0
-    sent: int = 0
-
-
-class Exchange(NamedTuple):
-    """This process's intervals, a function that returns all rows if it has peers, and the future of their exchange."""
-
-    intervals: Sequence[Interval | None]
-    arrived: list[Callable[[], Tensor]]
-    done: Future[Tensor]
+    elements_of_last: int = 0
 
 
 class PassTimer:
@@ -91,19 +64,16 @@ class PassTimer:
         self._transport = transport
         self._largest_node = largest_node
         self._split = split
-        self._recorder = WaitRecorder(transport.device, ranks)
+        self.clock = HookedClock(transport.device, ranks)
+        self._close_clock = finalize(self, self.clock.close)
         self._passes: deque[Pass] = deque()
-        self._exchanges: deque[Exchange] = deque()
+        self._exchanges: deque[tuple[Sequence[Interval | None], list[Callable[[], Tensor]], Future[Tensor]]] = deque()
         self._previous_end: Mark | None = None
-        self._sent = self._measured = self._pauses = self._untimed = 0
-        self._patches = ExitStack()
-        self._patches.enter_context(COLLECTIVE_PATCHES.applied())
-        self._patches.enter_context(DDP_PATCHES.applied())
+        self._sent = self._measured = 0
 
     def close(self) -> None:
-        """Remove the patches, and drop the marks."""
-        self._patches.close()
-        self._recorder.close()
+        """Remove the hooks, and drop the marks."""
+        self._close_clock()
         self._passes.clear()
         self._previous_end = None
 
@@ -112,28 +82,16 @@ class PassTimer:
         transport = self._transport
         if self._passes:
             self._passes[-1].end = transport.finished
-            self._passes[-1].sent = transport.sent - self._sent
+            self._passes[-1].interval.sent = transport.sent - self._sent
         self._sent = transport.sent
         transport.end_tail()
         self.read(keep=transport.lags)
         count = FEW_PASSES if self._measured < SHORT_RUN else PASSES
         if len(self._passes) == count + FEW_PASSES * transport.lags:
             self._exchange([self._measure(self._passes.popleft()) for _ in range(count)])
-        self._passes.append(self._new_pass())
-
-    def _new_pass(self) -> Pass:
-        recorder, untimed = self._recorder, WAITS.untimed
-        new = Pass(
-            before=recorder.waits,
-            follows_pause=WAITS.pauses > self._pauses,
-            is_untimed=untimed > self._untimed,
-            is_shared=WAITS.recorder is not recorder,
-        )
-        self._pauses = WAITS.pauses
-        self._untimed = untimed
-        recorder.waits = Waits()
-        recorder.activate()
-        return new
+        counts = not self.clock.is_paused
+        self.clock.begin()
+        self._passes.append(Pass(self.clock.end_interval(), counts))
 
     def before_launch(self, elements: int, may_be_last: bool) -> None:
         """Note that a bucket is about to be launched. Only the first and the last need marks."""
@@ -141,36 +99,28 @@ class PassTimer:
         current.elements += elements
         if may_be_last:
             current.tail = self._transport.begin_tail()
-            current.of_last = elements
+            current.elements_of_last = elements
         if current.first is None:
-            current.first = current.tail.start if current.tail else self._transport.mark()
+            current.first = current.tail.start if current.tail else self.clock.mark()
 
     def add_to_last(self, elements: int) -> None:
         """Note further elements that have been sent after the last bucket's launch."""
         self._passes[-1].elements += elements
-        self._passes[-1].of_last += elements
+        self._passes[-1].elements_of_last += elements
 
     def _measure(self, each: Pass) -> Interval | None:
-        """Return a pass's interval, which has NaN if its marks do not tell; None if it is not one of training."""
-        whole = Span(self._previous_end, each.end)
-        self._previous_end = each.end
-        if each.follows_pause or each.tail is None:
+        """Return a pass's interval; None if it is not one of training, or if a GPU has not reached its marks."""
+        interval, start, end = each.interval, self._previous_end, each.end
+        self._previous_end = end if end and end.is_reached else None  # otherwise its waits fall into the next pass
+        if not (end and each.first and each.tail):
             return None
-        waiting, last_transfer = each.tail.measure(each.end)
-        elsewhere = each.before.other.seconds
+        waits, last_transfer = each.tail.measure(end)
+        self.clock.waits += waits
+        interval.steps = 1
+        self.clock.measure(interval, start or end, end)
         # The buckets follow the backward pass over a fast link, whose rate then shows only in the last one.
-        extrapolated = last_transfer * each.elements / max(each.of_last, 1)
-        return Interval(
-            steps=1,
-            computing=whole.seconds - waiting - elsewhere,
-            waiting=waiting + elsewhere,
-            sent=each.sent,
-            in_flight=min(Span(each.first, each.end).seconds, extrapolated),
-            elsewhere=elsewhere,
-            buffers=each.before.buffers,
-            untimed=int(each.is_untimed),
-            shared=int(each.is_shared),
-        )
+        interval.in_flight = min(end.since(each.first), last_transfer * each.elements / max(each.elements_of_last, 1))
+        return interval if each.counts and start and self._previous_end else None
 
     def _exchange(self, intervals: Sequence[Interval | None]) -> None:
         """Collective: launch the all-gather of the times of some passes."""
@@ -184,7 +134,7 @@ class PassTimer:
         message = torch.from_numpy(row.view(np.uint8))
         arrived: list[Callable[[], Tensor]] = []
         done = self._transport.launch([partial(self._gather, message, arrived)], message)
-        self._exchanges.append(Exchange(intervals, arrived, done))
+        self._exchanges.append((intervals, arrived, done))
         self._measured += len(intervals)
 
     def _gather(self, message: Tensor, arrived: list[Callable[[], Tensor]], node: Peers, across: Peers) -> Stages:

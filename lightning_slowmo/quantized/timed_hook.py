@@ -45,7 +45,10 @@ class TimedHook(ResumableHook):
 
     @property
     def _report(self) -> SyncReport:
-        return replace(self._time_split.added_to(self._volume), seconds=self._time_split.waited)
+        report = self._time_split.added_to(self._volume)
+        if report.rank_wait_seconds is None or report.link_wait_seconds is None:
+            return replace(report, seconds=None)
+        return replace(report, seconds=report.rank_wait_seconds + report.link_wait_seconds)
 
     def _explain_time(self) -> None:
         """Log where the time has gone, at the end of training."""

@@ -45,10 +45,11 @@ class SyncReport:
             up to 1 if their data differ. It is the largest of all optimizers, and None until it has been measured.
         computing_seconds: the time since the first step in which this process has not waited for others. This and the
             next three are None where they are not measured: for a single sync, and for simulated or elastic workers.
-            The three times leave out validations and checkpoints, and are None if the steps' waits cannot be timed.
+            The three times leave out validations and checkpoints. A wait that cannot be timed counts as computing.
         rank_wait_seconds: the time for which it has waited because another rank has computed longer.
         link_wait_seconds: the rest of its waits.
-        link_rate: the bits per second that this worker has sent while transfers were in flight.
+        link_rate: the bits per second that this worker has sent while transfers were in flight; None if the steps
+            hardly wait for them.
     """
 
     bytes_sent: int = 0

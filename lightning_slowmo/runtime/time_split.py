@@ -8,13 +8,13 @@ for a rank that has taken longer over them.
 
 import logging
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from operator import add
-from typing import Any
 
 import numpy as np
 from numpy import ndarray
 
+from lightning_slowmo.communication.wait_clock import Interval
 from lightning_slowmo.costs.advice import FEWER_BYTES, NEGLIGIBLE, Measured, Setting, advice
 from lightning_slowmo.runtime.report import SyncReport
 
@@ -26,49 +26,6 @@ UNSETTLED_STEPS = 12
 
 FEWEST_STEPS, FEWEST_SECONDS = 24, 10.0
 """What these cover at least."""
-
-TIMES = np.dtype({"names": ["computing", "in_flight", "paused"], "formats": ["f4"] * 3, "itemsize": 16})
-"""What a process sends of an interval. A control message carries these bytes as two float64 numbers."""
-
-
-@dataclass(frozen=True)
-class Interval:
-    """A part of one process's run. Durations are in seconds.
-
-    Attributes:
-        steps: its optimizer steps, or a hook's passes.
-        computing: the time that is neither a wait nor a pause.
-        waiting: the time of all waits.
-        sent: the bytes that the process's worker has sent.
-        in_flight: the time for which these were in flight.
-        elsewhere: the part of ``waiting`` that was spent outside this package, which another setting would not save.
-        paused: the time of validations and checkpoints.
-        buffers: the bytes that DDP has broadcast.
-        untimed: the steps with a collective whose wait counts as computing, because it cannot be timed.
-        shared: the steps in which the waits for another model count as computing.
-    """
-
-    steps: int = 0
-    computing: float = 0.0
-    waiting: float = 0.0
-    sent: int = 0
-    in_flight: float = 0.0
-    elsewhere: float = 0.0
-    paused: float = 0.0
-    buffers: int = 0
-    untimed: int = 0
-    shared: int = 0
-
-    def __add__(self, other: Interval) -> Interval:
-        """Return the sum of two intervals."""
-        return Interval(*map(add, vars(self).values(), vars(other).values(), strict=True))
-
-    @property
-    def times(self) -> ndarray:
-        """An array of one record of :data:`TIMES`."""
-        times = np.zeros(1, TIMES)
-        times[0] = self.computing, self.in_flight, self.paused
-        return times
 
 
 @dataclass
@@ -84,24 +41,26 @@ class Totals:
         steps_behind: by rank, the steps in which it has computed clearly longer than the fastest.
     """
 
-    own: Interval = Interval()
+    own: Interval = field(default_factory=Interval)
     lag: float = 0.0
     pause_lag: float = 0.0
     computing: ndarray | float = 0.0
     in_flight: ndarray | float = 0.0
     steps_behind: ndarray | int = 0
 
-    def add(self, own: Interval, times: ndarray) -> None:
-        """Add an interval, given each process's record of :data:`TIMES`."""
+    @classmethod
+    def of(cls, own: Interval, times: ndarray) -> Totals:
+        """Return the totals of one interval, given each process's record of ``TIMES``."""
         computing = times["computing"].astype(float)
         slowest = float(computing.max())
         lag = max(slowest - own.computing, 0.0)
-        self.own += own
-        self.lag += lag
-        self.pause_lag += max(float((computing + times["paused"]).max()) - own.computing - own.paused - lag, 0.0)
-        self.computing = self.computing + computing
-        self.in_flight = self.in_flight + times["in_flight"].astype(float)
-        self.steps_behind = self.steps_behind + own.steps * (computing - computing.min() > NEGLIGIBLE * slowest / 2)
+        pause_lag = max(float((computing + times["paused"]).max()) - own.computing - own.paused - lag, 0.0)
+        is_behind = computing > computing.min() + NEGLIGIBLE * slowest / 2
+        return cls(own, lag, pause_lag, computing, times["in_flight"].astype(float), own.steps * is_behind)
+
+    def __add__(self, other: Totals) -> Totals:
+        """Return the sums of both."""
+        return Totals(*map(add, vars(self).values(), vars(other).values(), strict=True))
 
     @property
     def waiting(self) -> float:
@@ -135,13 +94,14 @@ class Totals:
         return 8 * self.own.sent / seconds if seconds > 0 and self.own.sent else None
 
     @property
+    def reported_rate(self) -> float | None:
+        """That rate if the steps wait for the link. Otherwise their computing sets it, and it is only a lower bound."""
+        return self.link_rate if self.for_own_bytes > NEGLIGIBLE * self.seconds else None
+
+    @property
     def suffice(self) -> bool:
         """Whether these are enough steps and seconds for an estimate."""
         return self.own.steps >= FEWEST_STEPS and self.seconds >= FEWEST_SECONDS
-
-    def is_common(self, steps: int) -> bool:
-        """Return whether some steps are more than a few. DDP's start, for one, has collectives that are not timed."""
-        return steps > max(NEGLIGIBLE * self.own.steps, 2)
 
 
 class TimeSplit:
@@ -161,32 +121,26 @@ class TimeSplit:
         self._has_explained = False
 
     def add(self, own: Interval, times: ndarray) -> None:
-        """Add an interval, given each process's record of :data:`TIMES`."""
+        """Add an interval, given each process's record of ``TIMES``."""
+        new = Totals.of(own, times)
         if self._totals.own.steps >= UNSETTLED_STEPS:
-            self._settled.add(own, times)
-        self._totals.add(own, times)
+            self._settled += new
+        self._totals += new
         if not self._has_explained and self._settled.suffice:
             self._has_explained = True
             self._log("So far", self._settled)
 
-    @property
-    def waited(self) -> float | None:
-        """The seconds of the waits that have been timed; None before the first interval."""
-        return self._totals.waiting if self._totals.seconds else None
-
     def added_to(self, report: SyncReport) -> SyncReport:
-        """Return a report with the parts of the time, or with None for those that are not known."""
+        """Return a report with the parts of the time, once they have been measured."""
         totals = self._totals
         if not totals.seconds:
             return report
-        parts: dict[str, Any] = {
+        parts = {
             "computing_seconds": totals.own.computing,
             "rank_wait_seconds": totals.rank_wait,
             "link_wait_seconds": totals.link_wait,
+            "link_rate": totals.reported_rate,
         }
-        if totals.is_common(totals.own.untimed):
-            parts = dict.fromkeys(parts)
-        parts["link_rate"] = totals.link_rate
         return SyncReport(**vars(report) | parts)  # replace() would read the drift from a GPU
 
     def explain(self) -> None:
@@ -203,10 +157,6 @@ class TimeSplit:
             log.warning("The time of this run cannot be explained, because of %r. Training is not affected.", error)
 
     def _describe(self, totals: Totals) -> str:
-        if totals.is_common(totals.own.untimed):
-            return "this process cannot tell where its time goes: its steps have collectives that cannot be timed."
-        if totals.is_common(totals.own.shared):
-            return "this process cannot tell where its time goes: its steps also wait for another model."
         computing, for_ranks, for_link = (
             _share(part, totals) for part in (totals.own.computing, totals.rank_wait, totals.link_wait)
         )
@@ -214,8 +164,11 @@ class TimeSplit:
             f"this process has computed for {computing} of its time, and waited {for_ranks} for other ranks and "
             f"{for_link} for the link"
         )
-        if rate := totals.link_rate:
+        if rate := totals.reported_rate:
             shares += f", which has reached {rate / 1e6:,.0f} Mbit/s"
+        few = max(NEGLIGIBLE * totals.own.steps, 2)
+        if untimed := sorted(name for name, steps in totals.own.untimed.items() if steps > few):
+            return f"{shares}. Its waits in {' and '.join(untimed)} cannot be timed, and count as computing."
         return ". ".join(filter(None, [shares, self._slowest(totals), self._advice(totals)])) + "."
 
     def _slowest(self, totals: Totals) -> str:
@@ -230,9 +183,10 @@ class TimeSplit:
     def _advice(self, totals: Totals) -> str:
         own, seconds = totals.own, totals.seconds
         if totals.link_wait > NEGLIGIBLE * seconds and own.sent <= FEWER_BYTES * (own.sent + own.buffers):
+            share = 100 * own.buffers / (own.sent + own.buffers)
             return (
-                f"DDP's broadcast of buffers is {100 * own.buffers / (own.sent + own.buffers):.0f} % of the bytes. "
-                "If the buffers are constant, or may differ between the ranks, pass forward_sync_buffers=False"
+                f"Broadcasts, such as DDP's of its buffers, are {share:.0f} % of the bytes. If the buffers are "
+                "constant, or may differ between the ranks, pass forward_sync_buffers=False"
             )
         if totals.link_wait - totals.for_own_bytes > max(totals.for_own_bytes, NEGLIGIBLE * seconds):
             return "Most of the wait for the link is in other collectives, such as those of sync_dist=True"

@@ -101,6 +101,7 @@ class SlowMoCallback(LocalSteps):
         self.algorithm, self.options, self._node = take_arguments_and_node("SlowMoCallback", algorithm, options)
         self._of_engine = options
         self._patches = Patches()
+        self._set_up = Patches()  # those that last only until the model has been wrapped and loaded
         self._collectives, self._blocking_steps, self._warned_of_blocking = 0, 0, False
 
     def __getattr__(self, name: str) -> Callable[..., None]:
@@ -123,6 +124,7 @@ class SlowMoCallback(LocalSteps):
             RuntimeError: if DDP's wrapper is needed, and no Trainer has sent the event.
         """
         _check_distribution(str(optimizer.accelerator_state.distributed_type.value), model, self.algorithm)
+        self._set_up.close()
         self._remove_hooks()  # the Trainer may start again within train(), or a loop of the user's has failed
         trainer, folder = next((each for each in _running if each[0].state is state), (None, None))
         if trainer is None and (runs_as_hook(self.algorithm) or self.options.per_worker != 1):
@@ -369,14 +371,17 @@ def _around_training(train: Callable[..., Any], trainer: Any, args: Any, kwargs:
     given = signature(train).bind(*args, **kwargs).arguments | kwargs
     _running.insert(0, entry := (trainer, given.get("resume_from_checkpoint")))
     try:
-        with sending_only_differences() if callbacks else nullcontext():
-            return train(*args, **kwargs)
+        for callback in callbacks:
+            callback._set_up.enter_context(sending_only_differences())
+        return train(*args, **kwargs)
     except BaseException:
         for callback in callbacks:
             callback._remove_hooks()
         raise
     finally:
         _running.remove(entry)
+        for callback in callbacks:
+            callback._set_up.close()
 
 
 @wrapt.when_imported("transformers.trainer")

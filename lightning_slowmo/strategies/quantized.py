@@ -2,6 +2,7 @@
 
 import logging
 from collections.abc import Callable, Mapping
+from contextlib import nullcontext
 from dataclasses import replace
 from typing import Any, ClassVar, cast, override
 
@@ -17,7 +18,7 @@ from lightning_slowmo.algorithms.quantized import Quantized
 from lightning_slowmo.checkpoints.checkpoint_io import StreamsCheckpoints
 from lightning_slowmo.communication.byte_counts import all_reduce_bytes
 from lightning_slowmo.communication.interfaces import name_interface
-from lightning_slowmo.communication.wait_clock import WAITS
+from lightning_slowmo.communication.wait_clock import note_pause
 from lightning_slowmo.costs.model import DDP_BUCKET
 from lightning_slowmo.engine.migrations.presets import OPTIMIZERS_KEY, QUANTIZED_KEY, quantized_settings
 from lightning_slowmo.quantized.all_reduce import PASSES_PER_STEP
@@ -83,8 +84,8 @@ class _HookedDDP(StreamsCheckpoints):
             raise ValueError("Strategies of several processes do not run on Apple's GPU (MPS): set accelerator='cpu'.")
         require_internals(self)
         sizes = bucket_options(model, self._ddp_kwargs)
-        with Patches() as patches, sending_only_differences():
-            patches.set(self, "_ddp_kwargs", self._ddp_kwargs | sizes)
+        with Patches() as patches:  # the hook's registration compares the models, and copies only what differs
+            patches.set(self, "_ddp_kwargs", self._ddp_kwargs | sizes | {"init_sync": False})
             ddp = wrap(model)
         if sizes:
             ddp.bucket_bytes_cap = DDP_BUCKET  # by which torch.compile cuts its graph, as it would under DDP
@@ -97,7 +98,6 @@ class _HookedDDP(StreamsCheckpoints):
 class _QuantizedFit(EqualModels, LoadsFromFirstHost):
     """Seeds a hook's rounding from the Trainer's step, and reports and logs its bytes."""
 
-    package: ClassVar[Any]
     algorithm: Quantized
     log_syncs: bool
     _hook: TimedHook | None = None
@@ -147,7 +147,7 @@ class _QuantizedFit(EqualModels, LoadsFromFirstHost):
 
     def _resumable(self, checkpoint: dict[str, Any]) -> dict[str, Any]:
         """Add the settings to a checkpoint with optimizers, and continue as its resume will. All ranks call this."""
-        WAITS.note_pause()
+        note_pause()
         if "optimizer_states" not in checkpoint:
             return checkpoint
         if self._hook:
@@ -181,7 +181,7 @@ class _QuantizedFit(EqualModels, LoadsFromFirstHost):
     def on_validation_start(self) -> None:
         """Keep the validation out of the run's times."""
         super().on_validation_start()
-        WAITS.note_pause()
+        note_pause()
 
     @override
     def pre_backward(self, closure_loss: Tensor) -> None:
@@ -290,13 +290,19 @@ class QuantizedMixin(_HookedDDP, _QuantizedFit, typed_bases.DDPStrategy):
         Raises:
             RuntimeError: if a fit's model has been wrapped without the hook.
         """
-        with sending_only_differences():  # also before an evaluation
+        with nullcontext() if trainer.state.fn == "fit" else sending_only_differences():
             super().setup(trainer)
         if trainer.state.fn == "fit" and self._hook is None and _hook_in(cast(Module, self.model)) is None:
             raise RuntimeError(
                 "No gradient would be quantized, because the model was not wrapped by QuantizedStrategy._setup_model. "
                 f"A subclass that wraps it must call register_quantized_hook. {USE_TESTED_VERSION}"
             )
+
+    @override
+    def setup_environment(self) -> None:
+        """Join the process group."""
+        super().setup_environment()
+        self._require_hpc_file_on_all()
 
     @override
     def on_exception(self, exception: BaseException) -> None:
@@ -363,7 +369,7 @@ class _SavedPasses(EqualModelsInALoop, lightning.fabric.strategies.Strategy):
     @override
     def save_checkpoint(self, path: Any, state: dict[str, Any], *args: Any, **kwargs: Any) -> None:
         """Save a state; if it has an optimizer, with the hooks' settings and numbers of backward passes."""
-        WAITS.note_pause()
+        note_pause()
         if any(isinstance(entry, Optimizer) for entry in state.values()):
             state = state | {PASSES_KEY: [hook.passes for hook in self.hooks], QUANTIZED_KEY: stored(self.algorithm)}
             state[OPTIMIZERS_KEY] = [dict(hook._optimizers.kinds) for hook in self.hooks]

@@ -46,6 +46,23 @@ def under_quantized(rank, exchange_seconds):
         return hook._report, hook._time_split._totals.own.steps
 
 
+def beside_the_hook(rank):
+    """Return the streams of the events around a user's collectives, and the untimed ones. DDP has a side stream."""
+    with PretendWithStreams() as card, PretendNCCL(), patch.object(hook_transport, "Future", FutureOnStreams):
+        model = Reducer([torch.zeros(shape, device=CARD) for shape in SHAPES])
+        hook = register_quantized_hook(model, node=rank, bits=4, error_feedback=False)
+        training, streams, record = card.current, [], torch.cuda.Event.record
+        with torch.cuda.stream(torch.cuda.Stream(CARD)):
+            model.backward([g.to(CARD) for g in gradients_of(rank, 0)], [range(len(SHAPES))])
+        with patch.object(torch.cuda.Event, "record", lambda e, s: (streams.append(s), record(e, s))):
+            dist.all_reduce(torch.ones(1, device=CARD))
+            dist.broadcast(torch.ones(1, device=CARD), 0, async_op=True).wait()
+        dist.all_reduce(torch.ones(1, device=CARD), async_op=True).wait()
+        untimed = hook._all_reduce.timer.clock.current.untimed
+        hook._close()
+        return [stream is training for stream in streams], untimed
+
+
 def under_gossip(rank, gpu_is_idle):
     """Return the report of a run whose host waits for each message, while the GPU is idle or runs queued kernels."""
     wait = Connections._wait
@@ -86,6 +103,11 @@ def test_under_quantized_only_the_exchanges_are_the_link():
         assert slow.seconds == pytest.approx(free.seconds + passes * 2 * SECONDS)
         assert free.computing_seconds > 10 * free.seconds
         assert slow.link_rate == pytest.approx(8 * slow.payload_bytes / STEPS / (2 * (SECONDS + 0.001)), rel=1e-5)
+
+
+@pytest.mark.processes
+def test_other_collectives_are_timed_on_their_own_stream_unless_they_may_overlap():
+    assert run(2, beside_the_hook) == [([True] * 4, {"allreduce": 1})] * 2
 
 
 @pytest.mark.processes

@@ -2,6 +2,7 @@
 
 import logging
 import time
+from collections import Counter
 from dataclasses import replace
 from logging.handlers import BufferingHandler
 from unittest.mock import patch
@@ -13,9 +14,10 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from lightning_slowmo import SyncReport, Workers, local_steps
+from lightning_slowmo.communication.wait_clock import Interval
 from lightning_slowmo.costs.advice import Setting
 from lightning_slowmo.runtime import time_split
-from lightning_slowmo.runtime.time_split import Interval, TimeSplit
+from lightning_slowmo.runtime.time_split import TimeSplit
 from lightning_slowmo.strategies.fit.sync_log import hook_metrics
 from tests.harness import run
 from tests.on_workers import simulate
@@ -88,11 +90,9 @@ def test_the_wait_for_a_longer_pause_belongs_to_no_part():
 @pytest.mark.parametrize(
     ("more", "said"),
     [
-        ({"buffers": 225_000_000}, "buffers is 75 % of the bytes"),
+        ({"buffers": 225_000_000}, "buffers, are 75 % of the bytes"),
         ({"buffers": 5_000_000}, 'strategy="lean"'),
         ({"elsewhere": 5}, "in other collectives"),
-        ({"untimed": 1}, "collectives that cannot be timed"),
-        ({"shared": 1}, "another model"),
     ],
     ids=str,
 )
@@ -101,6 +101,23 @@ def test_no_setting_is_advised_against_a_wait_that_it_would_not_shorten(lines, m
     _, line = lines()
     assert said in line
     assert line.count("strategy=") == said.count("strategy=")
+
+
+def test_beside_a_wait_that_cannot_be_timed_the_figures_stay_and_no_rank_is_blamed(lines):
+    split = split_of([(1, 3)] * 40, link=6, untimed=Counter(send=1, recv=1))
+    split.explain()
+    assert lines()[-1] == (
+        "In all, this process has computed for 11 % of its time, and waited 22 % for other ranks and 67 % for the "
+        "link, which has reached 100 Mbit/s. Its waits in recv and send cannot be timed, and count as computing."
+    )
+    assert split.added_to(SyncReport()).computing_seconds == 40
+
+
+def test_a_link_for_which_the_steps_hardly_wait_gets_no_rate(lines):
+    split = split_of([(100, 100)] * 40, link=6)
+    split.explain()
+    assert "6 % for the link. " in lines()[-1]
+    assert split.added_to(SyncReport()).link_rate is None
 
 
 def test_the_estimated_gain_leaves_the_waits_in_other_collectives_as_they_are(lines):

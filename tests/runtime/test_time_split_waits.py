@@ -31,7 +31,7 @@ def outcome(report, lines):
 
 
 def loop(name, before=bool, after=bool, norm=False, **options):
-    """Train with a function of the step before each forward pass, and one of the loop and the model after each step."""
+    """Train with a function of the step before each forward pass, and one of the loop after some steps."""
     torch.manual_seed(0)
     layers = nn.Sequential(nn.Linear(64, 64), nn.BatchNorm1d(64) if norm else nn.Identity())
     model = DistributedDataParallel(layers, **options)
@@ -44,7 +44,7 @@ def loop(name, before=bool, after=bool, norm=False, **options):
             optimizer.step()
             optimizer.zero_grad()
             if step % 4 == 1:
-                after((steps, model))
+                after(steps)
     return steps.report
 
 
@@ -56,16 +56,7 @@ def slow(rank, then=lambda: None):
     return before
 
 
-def evaluate_through_ddp(arguments):
-    _, model = arguments
-    with torch.no_grad():
-        model.eval()(torch.randn(4, 64))
-    model.train()
-    time.sleep(LONG_PAUSE * (dist.get_rank() == 0))
-
-
-def save_after_consensus(arguments):
-    steps, _ = arguments
+def save_after_consensus(steps):
     with steps.consensus():
         pass
     time.sleep(LONG_PAUSE * (dist.get_rank() == 0))
@@ -133,30 +124,44 @@ def all_reduce_as_if_compiled():
     functional.wait_tensor(functional.all_reduce(torch.ones(1), "sum", dist.group.WORLD))
 
 
+def all_reduce_in_backward():
+    x = torch.ones(1, requires_grad=True)
+    x.register_hook(lambda _: all_reduce())
+    x.sum().backward()
+
+
+def teacher():
+    model = DistributedDataParallel(nn.Linear(4, 4)).eval()
+    return torch.no_grad()(lambda: model(torch.ones(4)))
+
+
+def reduce_scatter():
+    dist.reduce_scatter_single(torch.ones(1), torch.ones(2))
+
+
 SLOW_RANK = {
     "buffers": (0, lambda: loop("quantized", slow(0), norm=True)),
     "unused parameters": (1, lambda: loop("quantized", slow(1), find_unused_parameters=True)),
     "a blocking collective": (0, lambda: loop("quantized", slow(0, all_reduce))),
     "an asynchronous collective": (1, lambda: loop("quantized", slow(1, all_reduce_later))),
     "a collective between local steps": (1, lambda: loop("slowmo", slow(1, all_reduce))),
-    "evaluations": (1, lambda: loop("quantized", slow(1), evaluate_through_ddp)),
+    "a compiled collective": (1, lambda: loop("quantized", slow(1, all_reduce_as_if_compiled))),
+    "a collective in a backward pass": (1, lambda: loop("quantized", slow(1, all_reduce_in_backward))),
+    "a teacher": (1, lambda: loop("quantized", slow(1, teacher()))),
     "saves": (1, lambda: loop("quantized", slow(1), save_after_consensus)),
     "saves between local steps": (1, lambda: loop("lean", slow(1), save_after_consensus)),
     "the Trainer": (1, lambda: fit(QuantizedStrategy())),
     "the Trainer with local steps": (1, lambda: fit(SlowMoStrategy("lean"))),
 }
-UNTIMED = {name: lambda name=name: loop(name, slow(1, all_reduce_as_if_compiled)) for name in ("quantized", "slowmo")}
+UNTIMED = {name: lambda name=name: loop(name, slow(1, reduce_scatter)) for name in ("quantized", "slowmo")}
 
 
 def run_all(rank):
     lines = BufferingHandler(1000)
     time_split.log.addHandler(lines)
     time_split.log.setLevel(logging.INFO)
-    originals = dist.ProcessGroup.allreduce, dist.Work.wait, DistributedDataParallel._pre_forward
     runs = UNTIMED | {name: train for name, (_, train) in SLOW_RANK.items()}
-    found = {name: outcome(train(), lines) for name, train in runs.items()}
-    assert originals == (dist.ProcessGroup.allreduce, dist.Work.wait, DistributedDataParallel._pre_forward)
-    return found
+    return {name: outcome(train(), lines) for name, train in runs.items()}
 
 
 @cache
@@ -176,8 +181,8 @@ def test_the_rank_whose_steps_are_slow_is_named(name):
 
 @pytest.mark.processes
 @pytest.mark.parametrize("name", UNTIMED)
-def test_with_a_wait_that_cannot_be_timed_no_cause_is_named(name):
+def test_a_wait_that_cannot_be_timed_is_named_and_no_rank_is_blamed(name):
     report, said = two_ranks()[0][name]
-    assert "cannot tell where its time goes" in said
-    assert report.computing_seconds is report.rank_wait_seconds is report.link_wait_seconds is None
-    assert report.seconds is not None
+    assert said.endswith("Its waits in reduce_scatter cannot be timed, and count as computing.")
+    assert "slowest" not in said
+    assert None not in (report.computing_seconds, report.rank_wait_seconds, report.link_wait_seconds)

@@ -16,7 +16,9 @@ from torch.distributed.optim import _apply_optimizer_in_backward
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader
 
+from benchmarks.emulated_gpu.device import CARD, Pretend
 from lightning_slowmo import QuantizedStrategy, register_quantized_hook
+from lightning_slowmo.quantized.ddp_hook import bucket_options
 from tests.harness import busy, run, run_trainers
 from tests.strategies.models import trainer
 from tests.strategies.quantized_fits import Module, Network, images, loader
@@ -142,6 +144,14 @@ def refusals():
             register_quantized_hook(model)
         errors[name] = str(raised.value)
     return errors
+
+
+def test_the_python_reducer_gets_no_list_of_buckets_that_ddp_would_refuse_first():
+    with Pretend():
+        model = nn.ParameterList([torch.zeros(8, device=CARD)])
+        assert "bucket_cap_mb_list" in bucket_options(model, {})
+        with torch._dynamo.config.patch(optimize_ddp="python_reducer"):
+            assert not bucket_options(model, {})
 
 
 def hook_threads():

@@ -16,7 +16,7 @@ from lightning_slowmo.algorithms.lean.loop import LeanLoop
 from lightning_slowmo.algorithms.lean.schedule import PERIODS, Stage
 from lightning_slowmo.communication.buckets import local_tensor, wait_for
 from lightning_slowmo.communication.transfer import Transfer
-from lightning_slowmo.communication.wait_clock import WAITS
+from lightning_slowmo.communication.wait_clock import blocked_seconds
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.costs import period_tuner
 from lightning_slowmo.costs.period_tuner import SHORTEST, WINDOW, Timing
@@ -76,10 +76,10 @@ class AutoLeanLoop(LeanLoop):
     def _timed(self) -> Iterator[None]:
         """Count this context as a part of a sync. A nested one is not counted twice."""
         busy = self._busy - time.perf_counter()
-        waited = self._waited - WAITS.blocked
+        waited = self._waited - blocked_seconds()
         yield
         self._busy = busy + time.perf_counter()
-        self._waited = waited + WAITS.blocked
+        self._waited = waited + blocked_seconds()
 
     def launch_deferred(self) -> None:
         """Launch the all-gather phases that the training thread runs, and count that as a part of the sync."""

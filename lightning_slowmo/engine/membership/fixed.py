@@ -31,6 +31,7 @@ from lightning_slowmo.algorithms.all_reduce import (
 from lightning_slowmo.communication.buckets import wait_for
 from lightning_slowmo.communication.checksums import launch_finite_check, norms
 from lightning_slowmo.communication.interfaces import describe_interface
+from lightning_slowmo.communication.wait_clock import TIMES
 from lightning_slowmo.communication.workers import Workers
 from lightning_slowmo.engine.averaged_model import AveragedModel
 from lightning_slowmo.engine.membership.agreement import agree_on_parameters, mean_rates
@@ -47,7 +48,6 @@ from lightning_slowmo.engine.tensors.drift_sample import SHORT
 from lightning_slowmo.runtime.base import Runtime
 from lightning_slowmo.runtime.outer_loop import OuterLoop
 from lightning_slowmo.runtime.report import SyncReport, relative_drift
-from lightning_slowmo.runtime.time_split import TIMES
 
 
 def supports_weights(runtime: Runtime) -> bool:

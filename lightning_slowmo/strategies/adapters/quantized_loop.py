@@ -9,7 +9,7 @@ import torch.distributed as dist
 from torch.nn import Module
 
 from lightning_slowmo.algorithms.quantized import Quantized
-from lightning_slowmo.communication.wait_clock import WAITS
+from lightning_slowmo.communication.wait_clock import note_pause
 from lightning_slowmo.engine.engine import Engine
 from lightning_slowmo.presets import configuration
 from lightning_slowmo.quantized.ddp_hook import QuantizedHook
@@ -30,7 +30,7 @@ class EqualModels:
     @contextmanager
     def consensus(self) -> Iterator[None]:
         """Return a context that changes nothing: all ranks have the same parameters after every step."""
-        WAITS.note_pause()
+        note_pause()
         yield
 
 
@@ -39,7 +39,7 @@ class EqualModelsInALoop(EqualModels):
 
     def load_averaged_model(self) -> None:
         """Change nothing: every rank has the averaged model."""
-        WAITS.note_pause()
+        note_pause()
 
     def set_epoch(self, epoch: int) -> None:
         """Do nothing: the all-reduce has no schedule."""
