@@ -90,7 +90,7 @@ def average_gradients(workers: Workers, optimizer: Optimizer) -> None:
 
 @dataclass(frozen=True)
 class AllReduce(Algorithm):
-    """All-reduce the gradients after every backward pass, as DDP does, but without overlapping the two.
+    """All-reduce the gradients at every step, as DDP does, but without overlapping the backward pass.
 
     With a compressor C, this is QSGD, EF-signSGD or top-k SGD under any optimizer. With g_i the gradient of worker i,
     and e_i a residual that stays zero without error feedback::

@@ -6,6 +6,8 @@ The neighbours of worker i keep an *estimate* h_i of its model x_i, and each mes
 import math
 import warnings
 from collections.abc import Callable, Hashable, Sequence
+from contextlib import suppress
+from copy import deepcopy
 from dataclasses import dataclass, field
 from functools import cache
 from itertools import compress
@@ -232,6 +234,8 @@ def largest_consensus_step(
     lengths = [min(longest, 10_000)] * min(max(10_000 // longest, 1), 100)
     generator = torch.Generator().manual_seed(0)
     d = torch.randn(sum(lengths), generator=generator, dtype=torch.float64)
+    with suppress(TypeError):  # a user's may have state, and an open file, which cannot be copied
+        compressor = deepcopy(compressor)
     decoded = compressor.decompress(compressor.compress(d, lengths, generator), lengths, d.dtype)
     share = compressor.share(longest)
     if share < 1:

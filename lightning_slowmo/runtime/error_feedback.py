@@ -4,15 +4,18 @@ The residual follows e = (e + x) - C(e + x). Unless C is contractive, it grows e
 random vector does not show that: coarse QSGD exceeds the vector once, and may then shrink its own residual.
 """
 
+from copy import deepcopy
+
 import torch
+from lightning_utilities.core.rank_zero import rank_zero_warn
 from torch.optim import Optimizer
 
 from lightning_slowmo.checks import check
 from lightning_slowmo.communication.buckets import trainable
 from lightning_slowmo.compression import Compressor, Uniform
 
-ROUNDS, LONGEST = 16, 2**16
-"""The rounds of that recursion that are run, on the CPU, and the most elements of its vector."""
+ROUNDS, LONGEST = 15, 2**16
+"""The rounds of that recursion that are run, an odd number since a residual may swing back, and its longest vector."""
 
 
 def residual_growth(compressor: Compressor, optimizer: Optimizer, decay: float = 1.0) -> float:
@@ -20,13 +23,18 @@ def residual_growth(compressor: Compressor, optimizer: Optimizer, decay: float =
     length = min(max((p.numel() for group in trainable(optimizer) for p in group), default=0), LONGEST)
     if not length or type(compressor) is Uniform:  # which is known to be contractive
         return 0.0
-    generator = torch.Generator().manual_seed(0)
+    generator, growth = torch.Generator().manual_seed(0), 0.0
     e = start = torch.randn(length, generator=generator, dtype=torch.float32, device="cpu")
-    with torch.random.fork_rng(devices=[]):  # a user's compressor may draw from the global generator
-        for _ in range(ROUNDS):
-            e = decay * (e - compressor.decompress(compressor.compress(e, [length], generator), [length]))
-            if not 0.1 < (growth := float(e.norm() / start.norm())) < 1000:
-                break
+    try:
+        trial = deepcopy(compressor)  # a user's may have state, or draw from the global generator
+        with torch.random.fork_rng(devices=[]):
+            for _ in range(ROUNDS):
+                e = decay * (e - trial.decompress(trial.compress(e, [length], generator), [length]))
+                # An overflow shows only that the compressor is made for smaller values.
+                if not e.isfinite().all() or not 0.1 < (growth := float(e.norm() / start.norm())) < 1000:
+                    break
+    except Exception as error:  # it may take only the model's shapes, or its device
+        rank_zero_warn(f"A copy of {compressor} cannot be tried on the CPU ({error!r}), so it is assumed contractive.")
     return growth
 
 

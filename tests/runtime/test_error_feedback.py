@@ -1,14 +1,16 @@
 """Error feedback is left out or refused where it would diverge, and nowhere else."""
 
 from contextlib import nullcontext
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
+from threading import Lock
 
 import numpy as np
 import pytest
 import torch
 from torch.nn import Parameter
 
-from lightning_slowmo import QPRSGD, AllReduce, APMSqueeze, DiLoCo, IsoLoCo, Lean, SlowMo, SparseLoCo, Workers
+from lightning_slowmo import QPRSGD, AllReduce, APMSqueeze, DiLoCo, IsoLoCo, Lean, SlowMo, SparseLoCo, SQuARM, Workers
+from lightning_slowmo.algorithms.lean.progress import noise_cosine
 from lightning_slowmo.compression import QSGD, Bins, Cast, Identity, RandomK, Sign, SignTopK, TopK
 from lightning_slowmo.runtime.error_feedback import residual_growth
 from tests.algorithms.training import CONSTANT, differ, same, train
@@ -18,6 +20,31 @@ UNBIASED, BIASED = RandomK(0.25, rescale=True), RandomK(0.25, rescale=True, valu
 """Neither is contractive."""
 
 PROBLEM = replace(CONSTANT, groups=(((16, 8),), ((16,),)))
+
+
+@dataclass(frozen=True)
+class LargestSign(Identity):
+    """Without new vectors, its residual is large and small by turns."""
+
+    unbiased = False
+
+    def _encode(self, x, segments, seed):
+        return [x.sign() * x.abs().max()]
+
+
+@dataclass(frozen=True)
+class Counting(Identity):
+    lengths: list = field(default_factory=list, compare=False)
+    lock: object = None
+
+    def _encode(self, x, segments, seed):
+        self.lengths.append(len(x))
+        return [x]
+
+
+class OfMatrices(Identity):
+    def _encode(self, x, segments, seed):
+        return [x.view(300, 300).flatten()]
 
 
 def optimizer_of(length=1024):
@@ -38,7 +65,7 @@ def residual_grows(compressor, length):
     ("compressor", "length", "expected"),
     [
         *((each, 1024, True) for each in (UNBIASED, BIASED, RandomK(0.5, rescale=True), QSGD(2))),
-        (TopK(0.1, values=QSGD(2)), 1024, True),
+        *((each, 1024, True) for each in (TopK(0.1, values=QSGD(2)), LargestSign())),
         *((each, 1024, False) for each in (RandomK(0.6, rescale=True), RandomK(0.05), TopK(0.05), SignTopK(0.05))),
         *((each, 1024, False) for each in (Sign(), Sign("l2"), Bins(), QSGD(4))),
         (QSGD(2, norm="max", bucket=512), 1024, False),  # although its error exceeds a normal vector
@@ -69,6 +96,36 @@ def test_the_global_generator_stays_as_it_is():
     before = torch.get_rng_state()
     assert residual_growth(Noisy(), optimizer_of()) < 0.1
     assert torch.equal(torch.get_rng_state(), before)
+
+
+def test_no_trial_changes_a_users_compressor():
+    compressor = Counting()
+    for kind in (DiLoCo, SlowMo, Lean, SQuARM, SparseLoCo, APMSqueeze):
+        kind(compressor=compressor).bind(optimizer_of(), Workers())
+    noise_cosine(6, 0.9, compressor)
+    assert not compressor.lengths
+
+
+@pytest.mark.parametrize("compressor", [OfMatrices(), Counting(lock=Lock())], ids=["shapes", "lock"])
+def test_a_compressor_that_cannot_be_tried_is_used_with_a_warning(compressor):
+    with pytest.warns(UserWarning, match="cannot be tried"):
+        assert AllReduce(compressor, error_feedback=True).bind(optimizer_of(300 * 300), Workers()).error_feedback
+
+
+def test_lean_and_squarm_take_a_compressor_that_cannot_be_copied():
+    compressor = Counting(lock=Lock())
+    assert noise_cosine(6, 0.9, compressor) == noise_cosine(6, 0.9, Identity())
+    assert SQuARM(compressor=compressor).bind(optimizer_of(), Workers())
+
+
+def test_an_overflow_in_the_trial_is_no_divergence_and_hides_none():
+    class ScaledHalf(Identity):
+        def _encode(self, x, segments, seed):
+            return [(x * 2**16).half().float() / 2**16]
+
+    assert Lean(compressor=ScaledHalf()).bind(optimizer_of(), Workers())
+    with pytest.raises(ValueError, match="not contractive"):
+        Lean(compressor=RandomK(0.001, rescale=True, values=Cast("fp16"))).bind(optimizer_of(2**16), Workers())
 
 
 @taking_turns(2, each=[DiLoCo(2), SlowMo(sync_every=2), IsoLoCo(2, compressor=Sign(), divided=True)])

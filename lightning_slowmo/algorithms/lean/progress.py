@@ -23,7 +23,8 @@ amplified, whereas a constant ``outer_lr`` of that size can diverge on a linear 
 """
 
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from copy import deepcopy
 from dataclasses import dataclass
 from functools import cache
 from math import ceil
@@ -88,6 +89,8 @@ def noise_cosine(period: int, beta: float, compressor: Compressor) -> float:
     mixing = np.linalg.qr(np.stack([decays[:-1].cumsum(), decays[:-1]], 1), "r").T
     momentum, residual = random.normal(size=NOISE_ELEMENTS) / np.sqrt(1 - beta**2), np.zeros(NOISE_ELEMENTS)
     messages = np.empty((NOISE_SYNCS, NOISE_ELEMENTS))
+    with suppress(TypeError):  # a user's may have state, and an open file, which cannot be copied
+        compressor = deepcopy(compressor)
     for message in messages:
         to_step, to_momentum = mixing @ random.normal(size=(mixing.shape[1], NOISE_ELEMENTS))
         residual += decays[1:].sum() * momentum + to_step
