@@ -34,8 +34,8 @@ def copy_of[T](batch: T) -> T:
 
 
 def _holds_data(part: Any) -> bool:
-    """Return whether an object is an array or a container, as are those with tensors or with Lightning's ``to``."""
+    """Return whether an object is or holds an array or a container, as is anything with Lightning's ``to``."""
     if isinstance(part, int | float | str | type | Module | Dataset):
         return False
-    has_tensors = any(isinstance(each, Tensor | ndarray) for each in tree_leaves(object.__getstate__(part)))
-    return has_tensors or isinstance(part, ndarray | UserDict) or is_dataclass(part) or hasattr(type(part), "to")
+    own = [part, *tree_leaves(object.__getstate__(part))]
+    return any(isinstance(each, ndarray | UserDict) or is_dataclass(each) or hasattr(type(each), "to") for each in own)

@@ -61,3 +61,11 @@ def test_containers_and_tensors_are_copied_and_all_else_is_shared(kind):
     assert type(copy) is kind
     assert [values.tolist() for values in data] == [[1, 1]] * 2
     assert [*map(id, other)] == [*map(id, others)]
+
+
+@pytest.mark.parametrize("kind", [UserDict, Frozen, Graph])
+def test_an_object_that_holds_only_such_a_container_is_copied(kind):
+    batch = SimpleNamespace(inputs=kind(data=torch.ones(2), other=None))
+    copy = copy_of(batch)
+    fields(batch.inputs)[0].zero_()
+    assert fields(copy.inputs)[0].tolist() == [1, 1]
