@@ -296,6 +296,20 @@ def test_lightning_cli_gets_the_file_only_if_the_hosts_differ_in_nothing_but_the
         assert rate == 0.2
 
 
+def resume_without_cli(rank, top):
+    enter_host(rank, top)
+    for epochs, path in (1, None), (2, f"{DISK}/a.ckpt"):
+        fitting = trainer(2, "quantized", max_epochs=epochs)
+        fitting.fit(Configured(folder=f"cache{rank}"), ckpt_path=path)
+        fitting.save_checkpoint("a.ckpt")
+    return fitting.current_epoch
+
+
+@pytest.mark.processes
+def test_hyperparameters_may_differ_in_a_program_that_only_imports_lightning_cli(tmp_path):
+    assert list(run_trainers(2, resume_without_cli, tmp_path)) == [2, 2]
+
+
 def resume_hpc(rank, top, name, holder):
     enter_host(rank, top)
 

@@ -6,7 +6,6 @@ on its own disk by then, and Lightning does not call the strategy on one that ha
 """
 
 import os
-import sys
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import partial
@@ -80,7 +79,8 @@ class LoadsFromFirstHost(typed_bases.Strategy):
 
     def _resume_start(self, connector: Any, checkpoint_path: Any = None, weights_only: bool | None = None) -> None:
         """Collective: read rank 0's checkpoint, if it has one."""
-        may_have_read = checkpoint_path and f"{self.package.__name__}.cli" in sys.modules
+        in_cli = any(frame.f_code.co_name == "_run_subcommand" for frame, _ in walk_stack(None))  # unless spawned
+        may_have_read = checkpoint_path and (in_cli or "_instantiator" in self.lightning_module.hparams)
         settings = _settings_of(self.lightning_module) if may_have_read and not connector.trainer.global_step else {}
         with located_by(self, checkpoint_path, self.checkpoint_io, keeps_own=False, settings=settings) as self._located:
             try:
