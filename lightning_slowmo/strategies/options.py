@@ -51,8 +51,9 @@ class Options:
             averaged model, with the slow momentum and the first worker's optimizer state.
         keep_vanished_checkpoints: how many checkpoints keep their per-worker files after they were deleted, compressed
             or moved out of their folder by anything but Lightning; None for all.
-        track_skipped_steps: whether the ranks meet before each collective of a loop that can skip an optimizer step.
-            With False, collectives are wrapped only under DDP's ``join()``, and a skipped step may deadlock.
+        track_skipped_steps: whether the ranks exchange a control message before each collective of a loop that can skip
+            an optimizer step. With False, collectives are wrapped only under DDP's ``join()``, and a skipped step may
+            deadlock.
         equal_streams: whether all ranks get equally many batches from a stream, as DDP requires. A rank whose stream
             has ended then neither asks the others for their length nor takes idle steps, so unequal streams may hang.
     """
