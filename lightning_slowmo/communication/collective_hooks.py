@@ -55,7 +55,7 @@ class HookedClock(WaitClock):
         if self._known_groups == dist.get_pg_count():
             return
         self._known_groups = dist.get_pg_count()
-        for group, ranks in [*dist.distributed_c10d._world.pg_group_ranks.items()]:
+        for group, ranks in dict[Any, Any](dist.distributed_c10d._world.pg_group_ranks).items():
             if group not in own_groups and group not in self._groups and self._ranks <= ranks.keys():
                 group.register_pre_hook(id(self), self._before)
                 group.register_post_hook(id(self), self._after)

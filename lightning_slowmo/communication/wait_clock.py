@@ -118,8 +118,7 @@ class WaitClock:
             elif wait.kind in ("elsewhere", "overlapped"):
                 interval.elsewhere += idle
         interval.computing = end.since(start) - interval.waiting
-        if interval.untimed:
-            interval.untimed &= Counter(dict.fromkeys(interval.untimed, max(interval.steps, 1)))
+        interval.untimed &= Counter(dict.fromkeys(interval.untimed, max(interval.steps, 1)))
 
 
 _clocks: WeakSet[WaitClock] = WeakSet()

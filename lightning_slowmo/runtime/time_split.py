@@ -10,6 +10,7 @@ import logging
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from operator import add
+from typing import Any
 
 import numpy as np
 from numpy import ndarray
@@ -135,7 +136,7 @@ class TimeSplit:
         totals = self._totals
         if not totals.seconds:
             return report
-        parts = {
+        parts: dict[str, Any] = {
             "computing_seconds": totals.own.computing,
             "rank_wait_seconds": totals.rank_wait,
             "link_wait_seconds": totals.link_wait,

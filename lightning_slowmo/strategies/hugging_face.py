@@ -15,7 +15,7 @@ the model in DDP.
 import signal
 import sys
 from collections.abc import Callable
-from contextlib import nullcontext
+from contextlib import ExitStack, nullcontext
 from functools import partial, wraps
 from pathlib import Path
 from types import ModuleType
@@ -101,7 +101,7 @@ class SlowMoCallback(LocalSteps):
         self.algorithm, self.options, self._node = take_arguments_and_node("SlowMoCallback", algorithm, options)
         self._of_engine = options
         self._patches = Patches()
-        self._set_up = Patches()  # those that last only until the model has been wrapped and loaded
+        self._set_up = ExitStack()  # the patches that last only until the model has been wrapped and loaded
         self._collectives, self._blocking_steps, self._warned_of_blocking = 0, 0, False
 
     def __getattr__(self, name: str) -> Callable[..., None]:
