@@ -1,8 +1,9 @@
 """Times the collectives of the user, of Lightning and of DDP, with the public hooks of torch's process groups.
 
 A collective is a wait from the hook before it until its future completes. Two kinds cannot be timed: one without a
-future, as gloo's reduce-scatter and its sends, and on a GPU an asynchronous one, which may run beside the kernels. An
-asynchronous broadcast counts as blocking, because DDP waits for that of its buffers at once.
+future, as gloo's reduce-scatter and its sends, and an asynchronous one. The caller may compute beside that, or exit
+before it, and a callback would then crash the interpreter. An asynchronous broadcast counts as blocking, because DDP
+waits for that of its buffers at once.
 """
 
 import sys
@@ -94,10 +95,9 @@ class HookedClock(WaitClock):
 
     def _time(self, call: PostHookArgs, start: Mark) -> bool:
         """Record a collective's wait, and return whether that is possible."""
-        overlaps = call.async_op and call.name != HookOpName.BROADCAST
-        if (overlaps and self.gpu) or len(self.waits) >= MOST_WAITS:
+        if (call.async_op and call.name != HookOpName.BROADCAST) or len(self.waits) >= MOST_WAITS:
             return False
-        wait = Wait(start, kind="overlapped" if overlaps else "elsewhere")
+        wait = Wait(start, kind="elsewhere")
 
         def end(*_: Any) -> None:
             wait.end = self.mark()

@@ -12,8 +12,8 @@ from typing import Literal
 
 import torch
 
-type Kind = Literal["own", "tensors", "elsewhere", "overlapped"]
-"""What a wait is for: this package's messages or tensors, or another collective, whose caller blocks or need not."""
+type Kind = Literal["own", "tensors", "elsewhere"]
+"""What a wait is for: this package's messages or tensors, or another collective."""
 
 
 class Mark:
@@ -54,13 +54,10 @@ class Wait:
 
     @property
     def idle(self) -> float:
-        """Its duration, on a CPU without the time for which any thread has kept the cores busy.
-
-        One busy core suffices in an overlapped wait, because it may be the caller's.
-        """
+        """Its duration, on a CPU without the time for which any thread has kept the cores busy."""
         if self.end is None or self.end.event:
             return self.seconds
-        cores = 1 if self.kind == "overlapped" else os.process_cpu_count() or 1
+        cores = os.process_cpu_count() or 1
         return max(self.seconds - (self.end.cpu - self.start.cpu) / cores, 0.0)
 
 

@@ -115,7 +115,7 @@ class WaitClock:
             interval.waiting += idle
             if wait.kind == "tensors" and self.gpu:
                 interval.in_flight += idle
-            elif wait.kind in ("elsewhere", "overlapped"):
+            elif wait.kind == "elsewhere":
                 interval.elsewhere += idle
         interval.computing = end.since(start) - interval.waiting
         interval.untimed &= Counter(dict.fromkeys(interval.untimed, max(interval.steps, 1)))

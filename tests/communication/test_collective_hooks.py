@@ -63,11 +63,18 @@ def test_an_error_in_a_hook_fails_no_collective(workers):
 def test_a_launch_returns_before_the_other_rank_has_arrived(workers):
     with running_clock() as clock:
         if workers.rank == 0:
-            work = dist.all_reduce(torch.ones(1), async_op=True)
+            work = dist.broadcast(torch.ones(1), 1, async_op=True)
             assert clock.waits[0].end is None
         workers.gather_objects(None)
-        work.wait() if workers.rank == 0 else all_reduce()
+        work.wait() if workers.rank == 0 else dist.broadcast(torch.ones(1), 1)
         assert all(wait.end for wait in clock.waits)
+
+
+@on_workers(2)
+def test_a_collective_that_may_outlive_the_interpreter_gets_no_callback(workers):
+    with running_clock() as clock:
+        dist.all_reduce(torch.ones(1), async_op=True).wait()
+        assert (clock.waits, clock.current.untimed) == ([], {"allreduce": 1})
 
 
 @on_workers(2)

@@ -1,7 +1,5 @@
 """Waits that overlap count once."""
 
-import pytest
-
 from lightning_slowmo.communication.marks import Mark, Wait, Waits
 
 
@@ -20,7 +18,6 @@ def test_overlapping_waits_count_once_and_later_ones_stay():
     assert not waits
 
 
-@pytest.mark.parametrize(("kind", "idle"), [("elsewhere", 9), ("overlapped", 2)])
-def test_a_caller_that_computes_beside_its_collective_does_not_wait(monkeypatch, kind, idle):
+def test_the_time_in_which_the_cores_are_busy_is_no_wait(monkeypatch):
     monkeypatch.setattr("os.process_cpu_count", lambda: 8)
-    assert Wait(at(0), at(10, cpu=8), kind).idle == idle
+    assert Wait(at(0), at(10, cpu=8)).idle == 9

@@ -143,9 +143,7 @@ SLOW_RANK = {
     "buffers": (0, lambda: loop("quantized", slow(0), norm=True)),
     "unused parameters": (1, lambda: loop("quantized", slow(1), find_unused_parameters=True)),
     "a blocking collective": (0, lambda: loop("quantized", slow(0, all_reduce))),
-    "an asynchronous collective": (1, lambda: loop("quantized", slow(1, all_reduce_later))),
     "a collective between local steps": (1, lambda: loop("slowmo", slow(1, all_reduce))),
-    "a compiled collective": (1, lambda: loop("quantized", slow(1, all_reduce_as_if_compiled))),
     "a collective in a backward pass": (1, lambda: loop("quantized", slow(1, all_reduce_in_backward))),
     "a teacher": (1, lambda: loop("quantized", slow(1, teacher()))),
     "saves": (1, lambda: loop("quantized", slow(1), save_after_consensus)),
@@ -153,15 +151,19 @@ SLOW_RANK = {
     "the Trainer": (1, lambda: fit(QuantizedStrategy())),
     "the Trainer with local steps": (1, lambda: fit(SlowMoStrategy("lean"))),
 }
-UNTIMED = {name: lambda name=name: loop(name, slow(1, reduce_scatter)) for name in ("quantized", "slowmo")}
+UNTIMED = {
+    "no future": ("reduce_scatter", lambda: loop("quantized", slow(1, reduce_scatter))),
+    "no future between local steps": ("reduce_scatter", lambda: loop("slowmo", slow(1, reduce_scatter))),
+    "an asynchronous collective": ("allreduce", lambda: loop("quantized", slow(1, all_reduce_later))),
+    "a compiled collective": ("allreduce", lambda: loop("quantized", slow(1, all_reduce_as_if_compiled))),
+}
 
 
 def run_all(rank):
     lines = BufferingHandler(1000)
     time_split.log.addHandler(lines)
     time_split.log.setLevel(logging.INFO)
-    runs = UNTIMED | {name: train for name, (_, train) in SLOW_RANK.items()}
-    return {name: outcome(train(), lines) for name, train in runs.items()}
+    return {name: outcome(train(), lines) for name, (_, train) in (UNTIMED | SLOW_RANK).items()}
 
 
 @cache
@@ -183,6 +185,6 @@ def test_the_rank_whose_steps_are_slow_is_named(name):
 @pytest.mark.parametrize("name", UNTIMED)
 def test_a_wait_that_cannot_be_timed_is_named_and_no_rank_is_blamed(name):
     report, said = two_ranks()[0][name]
-    assert said.endswith("Its waits in reduce_scatter cannot be timed, and count as computing.")
+    assert said.endswith(f"Its waits in {UNTIMED[name][0]} cannot be timed, and count as computing.")
     assert "slowest" not in said
     assert None not in (report.computing_seconds, report.rank_wait_seconds, report.link_wait_seconds)
