@@ -85,6 +85,7 @@ CASES = {
         preset("qprsgd", sync_every=4, compressor=TopK(0.25), transport="two_shot", error_feedback=True),
         "momentum",
     ),
+    "errors of gradients": (preset("allreduce", compressor=TopK(0.25)), "Adam"),
     "errors of outer gradients": (slowmo(compressor=TopK(0.25)), "momentum"),
     "a mean on its way": (slowmo(overlap=3), "momentum"),
     "a mean of Adam's on its way": (preset("diloco", sync_every=4, outer_momentum=0.9, overlap=3), "Adam"),

@@ -31,7 +31,7 @@ from tests.strategies.hugging_face_fits import needs_transformers
 
 pytestmark = [pytest.mark.processes, needs_transformers]
 
-FROZEN = "0.17", "0.18", "0.19", "0.20"
+FROZEN = "0.17", "0.18", "0.19", "0.20", "0.21"
 VERSIONS = *FROZEN, "today"
 OPTIONS = [*LOOPS], VERSIONS, STRATEGIES, (1, 2), STRATEGIES, (1, 2)
 """The loop, the version, strategy and processes that save, and the strategy and processes that resume."""

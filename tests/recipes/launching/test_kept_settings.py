@@ -85,7 +85,7 @@ def rules_of_0_18(monkeypatch):
         monkeypatch.setattr(f"lightning_slowmo.algorithms.lean.{name}", value)
 
 
-FROZEN = [("0.7", "diloco"), *product(["0.17", "0.18", "0.19", "0.20"], ["diloco", "lean"])]
+FROZEN = [("0.7", "diloco"), *product(["0.17", "0.18", "0.19", "0.20", "0.21"], ["diloco", "lean"])]
 
 
 @pytest.mark.parametrize(("version", "row"), FROZEN)
