@@ -252,9 +252,14 @@ class CompressedGradients(AveragedGradients):
 
     def _residual(self, p: Tensor, earlier: Mapping[Tensor, Staged]) -> Tensor:
         """Return e_i: the staged one if a backward pass has added to its gradient, and nothing has zeroed that."""
-        staged = earlier.get(p)
-        if staged and p.grad is staged.gradient and staged.gradient._version <= staged.version + 1:
-            return staged.residual
+        if (staged := earlier.get(p)) and p.grad is staged.gradient:
+            if self.workers.processes > self.workers.size:  # DDP and FSDP2 hide whether it was zeroed
+                raise RuntimeError(
+                    "With several processes per worker, error feedback needs one backward pass per step. Sum the "
+                    "losses, or set unwanted gradients to None."
+                )
+            if staged.gradient._version <= staged.version + 1:
+                return staged.residual
         return self.slow_state(p, "error", torch.zeros_like)
 
     @override

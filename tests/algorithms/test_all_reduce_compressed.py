@@ -222,6 +222,33 @@ def test_a_trainer_resumes_exactly_and_its_residuals_know_nothing_of_the_scaler(
         assert weights == resumed
 
 
+class Manual(Regression):
+    def __init__(self, passes):
+        super().__init__()
+        self.automatic_optimization, self.passes = False, passes
+
+    def training_step(self, batch, index):
+        self.optimizers().zero_grad(set_to_none=False)
+        for _ in range(self.passes):
+            self.manual_backward(self.loss(batch))
+        self.optimizers().step()
+
+
+def fit_in_pairs(rank):
+    def fit(passes):
+        strategy = SlowMoStrategy(AllReduce(TopK(0.2)), processes_per_worker=2)
+        trainer(4, strategy, max_steps=2).fit(Manual(passes), data(rank))
+
+    fit(passes=1)
+    with pytest.raises(RuntimeError, match="error feedback needs one backward pass per step"):
+        fit(passes=2)
+
+
+@pytest.mark.processes
+def test_a_worker_of_several_processes_refuses_a_second_pass_instead_of_losing_its_residual():
+    run_trainers(4, fit_in_pairs)
+
+
 def test_the_planner_counts_an_all_gather():
     algorithm = AllReduce(Sign())
     plan = plan_of(algorithm, params=1e6, step=0.1, workers=17, bandwidth=1e8, latency=0.01)
