@@ -132,7 +132,7 @@ class _Copier:
     def _new(self, value: Any) -> Any:
         if _is_a(value, Optimizer):
             return self._optimizer(value)
-        if _is_a(value, Tensor):
+        if _is_a(value, Parameter) or (_is_a(value, Tensor) and value.numel() <= 2**16):  # no flat master weights
             return _small_like(value) if _is_a(value, Parameter) else value.detach().clone()
         if _is_a(value, dict):
             return {self.copy(key): self.copy(each) for key, each in value.items()}

@@ -17,6 +17,7 @@ from torch.utils._python_dispatch import is_in_torch_dispatch_mode
 
 from lightning_slowmo import Engine, SlowMo, local_steps
 from lightning_slowmo.runtime.optimizer_probes import compensation_key, proportional, runs_collectives, weight_copy_keys
+from lightning_slowmo.runtime.trial_optimizers import Withheld, copy_of
 from tests.on_workers import taking_turns
 from tests.runtime.low_bits import needs_torchao, optimizer_named
 
@@ -290,6 +291,12 @@ def test_a_step_hook_of_all_optimizers_is_not_called(alone):
         with pytest.warns(UserWarning, match="Trial steps of Counting .* step hook of all optimizers"):
             assert answers(Counting(halves(), 0.1)) == [(), None, True, False]
     assert not calls
+
+
+def test_a_copy_takes_no_memory_for_master_weights():
+    optimizer = Keeping(halves())
+    optimizer.master = torch.zeros(2**20)
+    assert isinstance(copy_of(optimizer, {}).optimizer.master, Withheld)
 
 
 @pytest.mark.filterwarnings("error:Trial steps")
