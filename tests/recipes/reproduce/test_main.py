@@ -96,7 +96,7 @@ def reported(folder):
     """What a table says of its one row, and the command above it."""
     with (folder / "digits/report/table.csv").open(newline="") as file:
         (row,) = csv.DictReader(file)
-    del row["ms_per_step"], row["seconds_to_target"]
+    del row["ms_per_step"], row["predicted_ms_per_step"], row["seconds_to_target"]
     return row, (folder / "digits/report/table.tex").read_text().partition("\n")[0]
 
 

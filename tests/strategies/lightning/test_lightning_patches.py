@@ -211,4 +211,4 @@ def test_the_table_lists_every_private_attribute_that_is_used():
     assert {"_backward_sync_control", "_checkpoint_io", "_ddp_kwargs"} <= inherited
     assert {"_on_before_step", "_base_checkpoint_io_configured", "_after_closure"} <= others
     assert inherited - listed == set()
-    assert others - listed - NAMESAKES == {"_sync_ddp"}  # a function that is only recognized on the call stack
+    assert others - listed - NAMESAKES == {"_sync_ddp", "_run_subcommand"}  # only recognized on the call stack
