@@ -35,7 +35,7 @@ MOST_NAMED = 8
 
 
 @dataclass
-class Wait:
+class Awaited:
     """Something that a thread has waited for since a time, and whether that has been explained."""
 
     what: str
@@ -57,7 +57,7 @@ class Status(NamedTuple):
     blocked_at: Sequence[int] | None = None
 
 
-_waits: dict[int, Wait] = {}  # by thread: a training thread waits in the process groups of several objects
+_waits: dict[int, Awaited] = {}  # by thread: a training thread waits in the process groups of several objects
 
 
 @contextmanager
@@ -68,7 +68,7 @@ def waiting_for(what: str, in_flight: bool = False) -> Iterator[None]:
         what: a noun phrase.
         in_flight: whether tensors are on the link during this wait.
     """
-    _waits[get_ident()] = Wait(what, time.monotonic())
+    _waits[get_ident()] = Awaited(what, time.monotonic())
     try:
         with waiting(in_flight):
             yield
@@ -93,7 +93,7 @@ class WaitMonitor:
         self.step = 0
         self.position: Callable[[], Sequence[int]] | None = None
         self._store, self._rank, self._processes, self._watched = store, rank, processes, get_ident()
-        self._signal: tuple[Wait, Callable[[], bool]] | None = None
+        self._signal: tuple[Awaited, Callable[[], bool]] | None = None
         self._stopped = Event()
         self._publish()  # reading a missing key would block
         self._thread = Thread(target=self._watch, name="slowmo-waits", daemon=True)
@@ -102,7 +102,7 @@ class WaitMonitor:
     def expect(self, what: str, is_pending: Callable[[], bool]) -> None:
         """Explain it if the workers take long to act on a signal. A signal handler may call this."""
         if self._signal is None or not self._signal[1]():
-            self._signal = Wait(what, time.monotonic()), is_pending
+            self._signal = Awaited(what, time.monotonic()), is_pending
 
     def stop(self) -> None:
         """End the thread, and close its connection."""
@@ -147,14 +147,14 @@ class WaitMonitor:
         texts = store and best_effort(lambda: store.multi_get([*map(str, ranks)]))
         return {rank: Status(*json.loads(text)) for rank, text in zip(ranks, texts or (), strict=False)}
 
-    def _explain_wait(self, wait: Wait) -> None:
+    def _explain_wait(self, wait: Awaited) -> None:
         seconds = time.monotonic() - wait.since
         missing = who_is_missing(Status(self.step, wait.what), self._read_others())
         log.warning(
             "Rank %d has waited %.0f s for %s, at step %d. %s", self._rank, seconds, wait.what, self.step, missing
         )
 
-    def _explain_signal(self, signal: Wait) -> None:
+    def _explain_signal(self, signal: Awaited) -> None:
         steps = {rank: status.step for rank, status in self._read_others().items()} | {self._rank: self.step}
         furthest = max(steps.values())
         behind = {rank: f"step {step}" for rank, step in sorted(steps.items(), key=lambda x: x[1]) if step < furthest}
@@ -169,7 +169,7 @@ class WaitMonitor:
         )
 
 
-def _is_newly_overdue(wait: Wait, seconds: float) -> bool:
+def _is_newly_overdue(wait: Awaited, seconds: float) -> bool:
     """Return whether a wait has lasted this long and has not been explained; it then counts as explained."""
     overdue = not wait.explained and time.monotonic() - wait.since >= seconds
     wait.explained |= overdue

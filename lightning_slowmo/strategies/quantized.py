@@ -4,6 +4,7 @@ import logging
 from collections.abc import Callable, Mapping
 from contextlib import nullcontext
 from dataclasses import replace
+from types import ModuleType
 from typing import Any, ClassVar, cast, override
 
 import lightning.fabric.strategies
@@ -98,6 +99,7 @@ class _HookedDDP(StreamsCheckpoints):
 class _QuantizedFit(EqualModels, LoadsFromFirstHost):
     """Seeds a hook's rounding from the Trainer's step, and reports and logs its bytes."""
 
+    package: ClassVar[ModuleType]
     algorithm: Quantized
     log_syncs: bool
     _hook: TimedHook | None = None

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import partial
 from traceback import walk_stack
-from typing import Any, ClassVar, override
+from typing import Any, override
 
 import torch.distributed as dist
 from lightning.fabric import Fabric
@@ -66,7 +66,6 @@ def keeping_own_path(strategy: Any) -> Patches:
 class LoadsFromFirstHost(typed_bases.Strategy):
     """Lets all ranks of a Trainer load the checkpoint that rank 0 has chosen."""
 
-    package: ClassVar[Any]
     _located = Located(None)  # the checkpoint of this call of the Trainer
     _lacks_hpc_file = False
 
