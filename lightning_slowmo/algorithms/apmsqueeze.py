@@ -31,7 +31,7 @@ from lightning_slowmo.kernels.plain import AdamSettings
 from lightning_slowmo.runtime.all_reduce.compressed import CompressedMean
 from lightning_slowmo.runtime.all_reduce.residuals import ERRORS
 from lightning_slowmo.runtime.base import Algorithm, Runtime
-from lightning_slowmo.runtime.error_feedback import require_convergence
+from lightning_slowmo.runtime.error_feedback import warn_of_divergence
 from lightning_slowmo.runtime.rate_trend import RateTrend
 from lightning_slowmo.runtime.vector_pool import VectorPool
 
@@ -78,7 +78,7 @@ class APMSqueeze(Algorithm):
             raise ValueError(f"APMSqueeze needs torch.optim.Adam or AdamW, got {type(optimizer).__name__}.")
         if any(group["amsgrad"] for group in optimizer.param_groups):
             raise ValueError("APMSqueeze freezes the second moment, so it does not support amsgrad=True.")
-        require_convergence(self.compressor, optimizer)
+        warn_of_divergence(self.compressor, optimizer)
         return SqueezedAdam(self, optimizer, workers)
 
 

@@ -14,7 +14,7 @@ from lightning_slowmo.compression import QSGD, Compressor, check_compressor
 from lightning_slowmo.costs.model import EXCHANGES
 from lightning_slowmo.runtime.all_reduce.compressed import CompressedMean, Message
 from lightning_slowmo.runtime.base import Algorithm, Runtime
-from lightning_slowmo.runtime.error_feedback import require_convergence
+from lightning_slowmo.runtime.error_feedback import warn_of_divergence
 from lightning_slowmo.runtime.outer_loop import OuterLoop
 from lightning_slowmo.runtime.schedules import Schedule, check_sync_every
 from lightning_slowmo.topology import freeze
@@ -91,7 +91,7 @@ class QPRSGD(Algorithm):
     def bind(self, optimizer: Optimizer, workers: Workers) -> Runtime:
         """Create the runtime for one optimizer."""
         if self.error_feedback:
-            require_convergence(self.compressor, optimizer)
+            warn_of_divergence(self.compressor, optimizer)
         if self.transport != "gossip":
             average = CompressedMean(self.compressor, self.transport, self.message, self.error_feedback, self.seed)
             return OuterLoop(optimizer, workers, self.sync_every, average=average)

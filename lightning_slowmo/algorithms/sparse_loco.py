@@ -18,7 +18,7 @@ from lightning_slowmo.runtime.all_reduce.base import BucketMean
 from lightning_slowmo.runtime.all_reduce.compressed import bucket_generator
 from lightning_slowmo.runtime.all_reduce.residuals import first_residual, global_parameters
 from lightning_slowmo.runtime.base import Algorithm, Runtime
-from lightning_slowmo.runtime.error_feedback import require_convergence
+from lightning_slowmo.runtime.error_feedback import warn_of_divergence
 from lightning_slowmo.runtime.outer_loop import OuterLoop
 from lightning_slowmo.runtime.schedules import Schedule, check_sync_every
 
@@ -115,6 +115,6 @@ class SparseLoCo(Algorithm):
 
     def bind(self, optimizer: Optimizer, workers: Workers) -> Runtime:
         """Create the runtime for one optimizer."""
-        require_convergence(self.compressor, optimizer, self.error_decay)
+        warn_of_divergence(self.compressor, optimizer, self.error_decay)
         average = DecayedMean(self.compressor, self.error_decay, self.seed, self.divide_by == "senders")
         return OuterLoop(optimizer, workers, self.sync_every, partial(SGD, lr=self.outer_lr), average=average)

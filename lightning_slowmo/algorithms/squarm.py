@@ -6,8 +6,6 @@ The neighbours of worker i keep an *estimate* h_i of its model x_i, and each mes
 import math
 import warnings
 from collections.abc import Callable, Hashable, Sequence
-from contextlib import suppress
-from copy import deepcopy
 from dataclasses import dataclass, field
 from functools import cache
 from itertools import compress
@@ -36,6 +34,7 @@ from lightning_slowmo.kernels import PLAIN, Kernels, kernels_for_messages
 from lightning_slowmo.kernels.codec import Codec
 from lightning_slowmo.runtime.all_reduce.compressed import bucket_generator
 from lightning_slowmo.runtime.base import Algorithm, Runtime, average
+from lightning_slowmo.runtime.error_feedback import trial_copy
 from lightning_slowmo.runtime.gossip_base import GossipRuntime
 from lightning_slowmo.runtime.offload import on_device_of
 from lightning_slowmo.runtime.schedules import Schedule, check_sync_every
@@ -234,8 +233,7 @@ def largest_consensus_step(
     lengths = [min(longest, 10_000)] * min(max(10_000 // longest, 1), 100)
     generator = torch.Generator().manual_seed(0)
     d = torch.randn(sum(lengths), generator=generator, dtype=torch.float64)
-    with suppress(TypeError):  # a user's may have state, and an open file, which cannot be copied
-        compressor = deepcopy(compressor)
+    compressor = trial_copy(compressor)
     decoded = compressor.decompress(compressor.compress(d, lengths, generator), lengths, d.dtype)
     share = compressor.share(longest)
     if share < 1:

@@ -38,15 +38,36 @@ def residual_growth(compressor: Compressor, optimizer: Optimizer, decay: float =
     return growth
 
 
-def require_convergence(compressor: Compressor, optimizer: Optimizer, decay: float = 1.0) -> None:
-    """Raise ValueError if error feedback diverges; ``decay`` multiplies the residual in each round."""
+def _divergence(compressor: Compressor, optimizer: Optimizer, decay: float = 1.0) -> str | None:
+    """Return a message if error feedback diverges in the trial; ``decay`` multiplies the residual in each round."""
     # A biased compressor may leave a residual unsent. An unbiased one that keeps its norm adds noise that never fades.
-    if not residual_growth(compressor, optimizer, decay) < (0.99 if compressor.unbiased else 2):
-        raise ValueError(
-            f"{compressor} is not contractive, so error feedback would diverge. Use a compressor whose error is "
-            "smaller than its input, such as RandomK without rescale or QSGD(bits=4, norm='max', bucket=512), or pass "
-            "error_feedback=False to AllReduce, DiLoCo, SlowMo or QPRSGD."
-        )
+    if residual_growth(compressor, optimizer, decay) < (0.99 if compressor.unbiased else 2):
+        return None
+    return (
+        f"{compressor} is not contractive, so error feedback would diverge. Use a compressor whose error is smaller "
+        "than its input, such as RandomK without rescale or QSGD(bits=4, norm='max', bucket=512)"
+    )
+
+
+def require_convergence(compressor: Compressor, optimizer: Optimizer) -> None:
+    """Raise ValueError if error feedback diverges, for an algorithm that also works without it."""
+    if message := _divergence(compressor, optimizer):
+        raise ValueError(f"{message}, or pass error_feedback=False.")
+
+
+def warn_of_divergence(compressor: Compressor, optimizer: Optimizer, decay: float = 1.0) -> None:
+    """Warn if error feedback diverges in the trial, which only approximates this algorithm's messages."""
+    if message := _divergence(compressor, optimizer, decay):
+        rank_zero_warn(f"{message}.")
+
+
+def trial_copy(compressor: Compressor) -> Compressor:
+    """Return a compressor for an estimate that an algorithm needs. It is a copy, because a user's may have state."""
+    try:
+        return deepcopy(compressor)
+    except TypeError as error:  # such as an open file
+        rank_zero_warn(f"{compressor} cannot be copied ({error}), so it is also called on random trial vectors.")
+        return compressor
 
 
 def check_error_feedback(value: object) -> None:

@@ -114,8 +114,10 @@ def test_a_compressor_that_cannot_be_tried_is_used_with_a_warning(compressor):
 
 def test_lean_and_squarm_take_a_compressor_that_cannot_be_copied():
     compressor = Counting(lock=Lock())
-    assert noise_cosine(6, 0.9, compressor) == noise_cosine(6, 0.9, Identity())
-    assert SQuARM(compressor=compressor).bind(optimizer_of(), Workers())
+    with pytest.warns(UserWarning, match="cannot be copied"):
+        assert noise_cosine(6, 0.9, compressor) == noise_cosine(6, 0.9, Identity())
+    with pytest.warns(UserWarning, match="cannot be copied"):
+        assert SQuARM(compressor=compressor).bind(optimizer_of(), Workers())
 
 
 def test_an_overflow_in_the_trial_is_no_divergence_and_hides_none():
@@ -123,9 +125,9 @@ def test_an_overflow_in_the_trial_is_no_divergence_and_hides_none():
         def _encode(self, x, segments, seed):
             return [(x * 2**16).half().float() / 2**16]
 
-    assert Lean(compressor=ScaledHalf()).bind(optimizer_of(), Workers())
+    assert DiLoCo(compressor=ScaledHalf()).bind(optimizer_of(), Workers())
     with pytest.raises(ValueError, match="not contractive"):
-        Lean(compressor=RandomK(0.001, rescale=True, values=Cast("fp16"))).bind(optimizer_of(2**16), Workers())
+        DiLoCo(compressor=RandomK(0.001, rescale=True, values=Cast("fp16"))).bind(optimizer_of(2**16), Workers())
 
 
 @taking_turns(2, each=[DiLoCo(2), SlowMo(sync_every=2), IsoLoCo(2, compressor=Sign(), divided=True)])
@@ -150,8 +152,6 @@ def test_without_error_feedback_and_outer_optimizer_diloco_is_qprsgd(workers):
     [
         *(kind(compressor=BIASED) for kind in (AllReduce, DiLoCo, SlowMo, IsoLoCo)),
         *(kind(compressor=UNBIASED, error_feedback=True) for kind in (AllReduce, DiLoCo, SlowMo)),
-        *(kind(compressor=UNBIASED) for kind in (Lean, APMSqueeze, SparseLoCo)),
-        QPRSGD(compressor=UNBIASED, transport="two_shot", error_feedback=True),
     ],
     ids=lambda algorithm: type(algorithm).__name__,
 )
@@ -160,5 +160,19 @@ def test_error_feedback_that_would_diverge_is_refused(algorithm):
         algorithm.bind(optimizer_of(), Workers())
 
 
+@pytest.mark.parametrize(
+    "algorithm",
+    [
+        *(kind(compressor=UNBIASED) for kind in (Lean, APMSqueeze, SparseLoCo)),
+        QPRSGD(compressor=UNBIASED, transport="two_shot", error_feedback=True),
+    ],
+    ids=lambda algorithm: type(algorithm).__name__,
+)
+def test_the_other_algorithms_warn_and_run(algorithm):
+    with pytest.warns(UserWarning, match=r"^RandomK.* is not contractive, so error feedback would diverge"):
+        assert algorithm.bind(optimizer_of(), Workers())
+
+
+@pytest.mark.filterwarnings("error")
 def test_a_residual_that_decays_fast_enough_is_allowed():
     assert SparseLoCo(error_decay=0.3, compressor=UNBIASED).bind(optimizer_of(), Workers())

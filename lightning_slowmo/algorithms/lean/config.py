@@ -25,7 +25,7 @@ from lightning_slowmo.compression import Compressor
 from lightning_slowmo.compression.quantizers import THREE_BITS
 from lightning_slowmo.costs.period_tuner import SHORTEST
 from lightning_slowmo.runtime.base import Runtime
-from lightning_slowmo.runtime.error_feedback import require_convergence
+from lightning_slowmo.runtime.error_feedback import warn_of_divergence
 from lightning_slowmo.runtime.outer_loop import OuterOptimizer
 from lightning_slowmo.runtime.saved_arguments import reading_retired_keys
 from lightning_slowmo.runtime.schedules import NEVER, QSR, Ramp, Schedule, Stages
@@ -137,6 +137,6 @@ class Lean(DiLoCo):
     def bind(self, optimizer: Optimizer, workers: Workers) -> Runtime:
         """Create the runtime for one optimizer."""
         if self.compressor:
-            require_convergence(self.compressor, optimizer)
+            warn_of_divergence(self.compressor, optimizer)
         loop = AutoLeanLoop if self.sync_every == "auto" else LeanLoop
         return loop(self, optimizer, workers)

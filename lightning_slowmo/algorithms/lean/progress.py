@@ -23,8 +23,7 @@ amplified, whereas a constant ``outer_lr`` of that size can diverge on a linear 
 """
 
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
-from copy import deepcopy
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cache
 from math import ceil
@@ -38,6 +37,7 @@ from torch.optim import Optimizer
 from lightning_slowmo.communication.buckets import fetched
 from lightning_slowmo.compression import Compressor, seeded_generator
 from lightning_slowmo.runtime.all_reduce.owned_ranges import OwnedRanges, State
+from lightning_slowmo.runtime.error_feedback import trial_copy
 from lightning_slowmo.runtime.offload import write_back
 
 PROGRESS_KEYS = PREVIOUS_MEAN, PAUSE_LEFT = "previous mean", "pause"
@@ -89,8 +89,7 @@ def noise_cosine(period: int, beta: float, compressor: Compressor) -> float:
     mixing = np.linalg.qr(np.stack([decays[:-1].cumsum(), decays[:-1]], 1), "r").T
     momentum, residual = random.normal(size=NOISE_ELEMENTS) / np.sqrt(1 - beta**2), np.zeros(NOISE_ELEMENTS)
     messages = np.empty((NOISE_SYNCS, NOISE_ELEMENTS))
-    with suppress(TypeError):  # a user's may have state, and an open file, which cannot be copied
-        compressor = deepcopy(compressor)
+    compressor = trial_copy(compressor)
     for message in messages:
         to_step, to_momentum = mixing @ random.normal(size=(mixing.shape[1], NOISE_ELEMENTS))
         residual += decays[1:].sum() * momentum + to_step
