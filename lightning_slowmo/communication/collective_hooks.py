@@ -2,8 +2,8 @@
 
 A collective is a wait from the hook before it until its future completes. Two kinds cannot be timed: one without a
 future, as gloo's reduce-scatter and its sends, and an asynchronous one. The caller may compute beside that, or exit
-before it, and a callback would then crash the interpreter. An asynchronous broadcast counts as blocking, because DDP
-waits for that of its buffers at once.
+before it, and a callback would then crash the interpreter. DDP's broadcast of its buffers counts as blocking, because
+DDP waits for it at once.
 """
 
 import sys
@@ -82,7 +82,7 @@ class HookedClock(WaitClock):
         with suppress(Exception):  # it would fail the collective
             if WaitClock.active is self and thread not in _ignored_threads and self.is_recording():
                 self._starts[thread] = self.mark()
-                if call.async_op and call.name == HookOpName.BROADCAST:
+                if _broadcasts_buffers(call):
                     self.current.buffers += sum(tensor.nbytes for tensor in call.input_tensors)
 
     @torch.compiler.disable
@@ -95,7 +95,7 @@ class HookedClock(WaitClock):
 
     def _time(self, call: PostHookArgs, start: Mark) -> bool:
         """Record a collective's wait, and return whether that is possible."""
-        if (call.async_op and call.name != HookOpName.BROADCAST) or len(self.waits) >= MOST_WAITS:
+        if (call.async_op and not _broadcasts_buffers(call)) or len(self.waits) >= MOST_WAITS:
             return False
         wait = Wait(start, kind="elsewhere")
 
@@ -108,3 +108,9 @@ class HookedClock(WaitClock):
             call.work.get_future().add_done_callback(end)
         self.waits.append(wait)
         return True
+
+
+def _broadcasts_buffers(call: PreHookArgs | PostHookArgs) -> bool:
+    """Return whether a collective is DDP's broadcast of its buffers. Only the caller tells it from a user's."""
+    callers = (frame.f_code.co_name for frame, _ in walk_stack(sys._getframe()))
+    return call.async_op and call.name == HookOpName.BROADCAST and "_distributed_broadcast_coalesced" in callers

@@ -33,7 +33,7 @@ class Interval:
         in_flight: the time for which these were in flight.
         elsewhere: the part of ``waiting`` that was spent outside this package, which another setting would not save.
         paused: the time of validations and checkpoints.
-        buffers: the bytes of asynchronous broadcasts, such as DDP's of its buffers.
+        buffers: the bytes of DDP's broadcasts of its buffers.
         untimed: by name, the waits that cannot be timed; once it is measured, at most one per step.
     """
 

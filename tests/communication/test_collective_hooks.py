@@ -60,21 +60,23 @@ def test_an_error_in_a_hook_fails_no_collective(workers):
 
 
 @on_workers(2)
-def test_a_launch_returns_before_the_other_rank_has_arrived(workers):
-    with running_clock() as clock:
-        if workers.rank == 0:
-            work = dist.broadcast(torch.ones(1), 1, async_op=True)
-            assert clock.waits[0].end is None
-        workers.gather_objects(None)
-        work.wait() if workers.rank == 0 else dist.broadcast(torch.ones(1), 1)
-        assert all(wait.end for wait in clock.waits)
-
-
-@on_workers(2)
 def test_a_collective_that_may_outlive_the_interpreter_gets_no_callback(workers):
     with running_clock() as clock:
         dist.all_reduce(torch.ones(1), async_op=True).wait()
-        assert (clock.waits, clock.current.untimed) == ([], {"allreduce": 1})
+        dist.broadcast(torch.ones(1), 1, async_op=True).wait()
+        assert (clock.waits, clock.current.untimed) == ([], {"allreduce": 1, "broadcast": 1})
+        assert clock.current.buffers == 0
+
+
+@on_workers(2)
+def test_ddps_broadcast_of_buffers_is_timed_and_one_in_its_forward_pass_is_not(workers):
+    model = DistributedDataParallel(torch.nn.BatchNorm1d(3))
+    model.module.register_forward_hook(lambda *_: dist.broadcast(torch.ones(1), 1, async_op=True).wait() and None)
+    with running_clock() as clock:
+        model(torch.randn(4, 3))
+        assert [wait.end is not None for wait in clock.waits] == [True, True]  # one for each dtype
+        assert clock.current.buffers == sum(buffer.nbytes for buffer in model.buffers())
+        assert clock.current.untimed == {"broadcast": 1}
 
 
 @on_workers(2)

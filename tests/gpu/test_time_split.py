@@ -46,6 +46,11 @@ def under_quantized(rank, exchange_seconds):
         return hook._report, hook._time_split._totals.own.steps
 
 
+def _distributed_broadcast_coalesced(buffer):
+    """Stand for DDP's method of this name, on the emulated GPU."""
+    dist.broadcast(buffer, 0, async_op=True).wait()
+
+
 def beside_the_hook(rank):
     """Return the streams of the events around a user's collectives, and the untimed ones. DDP has a side stream."""
     with PretendWithStreams() as card, PretendNCCL(), patch.object(hook_transport, "Future", FutureOnStreams):
@@ -56,7 +61,7 @@ def beside_the_hook(rank):
             model.backward([g.to(CARD) for g in gradients_of(rank, 0)], [range(len(SHAPES))])
         with patch.object(torch.cuda.Event, "record", lambda e, s: (streams.append(s), record(e, s))):
             dist.all_reduce(torch.ones(1, device=CARD))
-            dist.broadcast(torch.ones(1, device=CARD), 0, async_op=True).wait()
+            _distributed_broadcast_coalesced(torch.ones(1, device=CARD))
         dist.all_reduce(torch.ones(1, device=CARD), async_op=True).wait()
         untimed = hook._all_reduce.timer.clock.current.untimed
         hook._close()
