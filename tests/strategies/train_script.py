@@ -28,9 +28,10 @@ def main(strategy: str, folder: str) -> None:
     if fitting.is_global_zero:
         report = fitting.strategy.report
         assert report is not None
-        times = dict.fromkeys(("seconds", "computing_seconds", "rank_wait_seconds", "link_wait_seconds", "link_rate"))
+        times = dict.fromkeys(("seconds", "computing_seconds", "rank_wait_seconds", "link_wait_seconds"))
         assert all(vars(report)[name] is not None for name in times)
         assert report.seconds > 0
+        times["link_rate"] = None  # a run has one only if it happens to wait for the loopback interface
         Path(folder, "afterwards.json").write_text(json.dumps(numbers(module)))
         Path(folder, "report.json").write_text(json.dumps(vars(report) | times))
 
