@@ -112,5 +112,6 @@ class HookedClock(WaitClock):
 
 def _broadcasts_buffers(call: PreHookArgs | PostHookArgs) -> bool:
     """Return whether a collective is DDP's broadcast of its buffers. Only the caller tells it from a user's."""
-    callers = (frame.f_code.co_name for frame, _ in walk_stack(sys._getframe()))
-    return call.async_op and call.name == HookOpName.BROADCAST and "_distributed_broadcast_coalesced" in callers
+    if not call.async_op or call.name != HookOpName.BROADCAST:
+        return False
+    return any(frame.f_code.co_name == "_distributed_broadcast_coalesced" for frame, _ in walk_stack(None))

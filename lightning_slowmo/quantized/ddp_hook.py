@@ -1,6 +1,5 @@
 """The quantized all-reduce as a communication hook of DistributedDataParallel."""
 
-import inspect
 import weakref
 from collections.abc import Collection, Hashable, Mapping, Sequence
 from traceback import walk_stack
@@ -168,8 +167,8 @@ class QuantizedHook(TimedHook):
             return self._group.size()
         if not (ddp._join_config.enable and ddp._join_config.is_first_joinable):
             return self._group.size()
-        callers = (frame.f_code for frame, _ in walk_stack(inspect.currentframe()))
-        active = torch.tensor([int(ddp._match_all_reduce_for_bwd_pass.__code__ not in callers)], device=ddp.device)
+        has_joined = any(frame.f_code is ddp._match_all_reduce_for_bwd_pass.__code__ for frame, _ in walk_stack(None))
+        active = torch.tensor([int(not has_joined)], device=ddp.device)
         dist.all_reduce(active, group=self._group)
         return int(active)
 

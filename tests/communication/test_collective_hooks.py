@@ -1,9 +1,11 @@
 """The hooks on torch's process groups never raise, never wait, and go when their clock closes."""
 
 import cProfile
+import gc
 import pstats
+import weakref
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from unittest.mock import patch
 
 import pytest
@@ -57,6 +59,33 @@ def test_an_error_in_a_hook_fails_no_collective(workers):
             with patch.object(clock, name, side_effect=MemoryError):
                 all_reduce()
         assert clock.current.untimed == {"allreduce": 1}
+
+
+@on_workers(2)
+def test_a_launch_returns_before_the_other_rank_has_arrived(workers):
+    with running_clock() as clock, patch.object(collective_hooks, "_broadcasts_buffers", lambda call: call.async_op):
+        if workers.rank == 0:
+            work = dist.broadcast(torch.ones(1), 1, async_op=True)
+            assert clock.waits[0].end is None
+        workers.gather_objects(None)
+        work.wait() if workers.rank == 0 else dist.broadcast(torch.ones(1), 1)
+        assert all(wait.end for wait in clock.waits)
+
+
+@on_workers(2)
+def test_the_hooks_keep_no_tensor_of_their_callers(workers):
+    model = DistributedDataParallel(torch.nn.BatchNorm1d(3))
+
+    def step(communicate):
+        activation = torch.ones(1)
+        communicate()
+        return weakref.ref(activation)
+
+    with running_clock(), ExitStack() as stack:
+        stack.callback(gc.enable)
+        gc.disable()
+        assert step(all_reduce)() is None
+        assert step(lambda: model(torch.randn(4, 3)))() is None
 
 
 @on_workers(2)
